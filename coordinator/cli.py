@@ -1,8 +1,8 @@
-"""The command `syncpoint`: its options, and how it ends.
+"""The `syncpoint` command: the Typer application, its top-level commands and error handling.
 
-Exit codes: 0 done, 1 it went wrong, 2 a wrong option or file, 130 interrupted by Ctrl-C, 143 by
-SIGTERM; a command's own codes stand in its help. An error is one line on stderr that says what to
-do next. Commands are imported when they run, so that help needs nothing but the core.
+Exit codes: 0 success, 1 failure, 2 invalid option or file, 130 Ctrl-C, 143 SIGTERM. Each command
+lists its other codes in its help. An error is one line on stderr that includes the fix.
+Implementations are imported when a command runs, so that `--help` needs no optional package.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ EXIT_TERMINATED = 143
 app = typer.Typer(
     name=PROGRAM,
     help=(
-        "Distributed transactions for Python: all of it happens or none of it, even after a "
-        "crash.\n\nNew here? `syncpoint demo` shows in half a minute what it is for."
+        "Distributed transactions for Python: all or nothing, even after a crash.\n\nNew here? "
+        "`syncpoint demo` shows what it does in half a minute."
     ),
-    epilog="Errors are one line on stderr. A wrong option or file exits 2, Ctrl-C 130.",
+    epilog="Errors are one line on stderr. An invalid option or file exits 2, Ctrl-C 130.",
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode="markdown",
@@ -70,7 +70,7 @@ app.add_typer(sagas_app)
 app.add_typer(token_app)
 app.add_typer(audit_app)
 
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only tell what would be done.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 
 Transaction = Annotated[str, typer.Argument(metavar="ID", help="The transaction's id.")]
 
@@ -78,14 +78,14 @@ Transaction = Annotated[str, typer.Argument(metavar="ID", help="The transaction'
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line and return its exit code; the console script's entry point."""
     signal.signal(signal.SIGTERM, _terminated)
-    if isinstance(sys.stdout, TextIOWrapper):  # whose encoding may lack a sign of ours
-        with suppress(OSError):  # a file that our caller has replaced by a pipe
+    if isinstance(sys.stdout, TextIOWrapper):  # its encoding may lack characters that we print
+        with suppress(OSError):  # the caller may have replaced the file with a pipe
             sys.stdout.reconfigure(errors="backslashreplace")
     speak("text")  # until a command has read its options
     try:
         code = app(arguments, prog_name=PROGRAM, standalone_mode=False)
         print(end="", flush=True)  # `sys.stdout` is None if our caller closed it
-        if code == EXIT_INTERRUPTED:  # what Typer makes of KeyboardInterrupt
+        if code == EXIT_INTERRUPTED:  # Typer turns KeyboardInterrupt into this code
             raise KeyboardInterrupt
     except typer.TyperException as error:
         return _failed(_with_hint(error), error.exit_code)
@@ -96,16 +96,16 @@ def main(arguments: list[str] | None = None) -> int:
     except ConfigurationError as error:
         return _failed(str(error), EXIT_USAGE)
     except LogUnavailable as error:
-        return _failed(f"{error}; `syncpoint check` looks at the log", EXIT_FAILED)
+        return _failed(f"{error}; run `syncpoint check` to diagnose the log", EXIT_FAILED)
     except TransactionError as error:
         return _failed(str(error), EXIT_FAILED)
-    except UnicodeEncodeError as error:  # Python hands on bytes of arguments that are no text
-        wrong = f"{error.object} is not UTF-8: correct it in the command, or in what names it"
-        return _failed(wrong, EXIT_USAGE)
+    except UnicodeEncodeError as error:  # undecodable argument bytes arrive as surrogates
+        message = f"{error.object} is not UTF-8: correct it in the command or in the configuration"
+        return _failed(message, EXIT_USAGE)
     except BrokenPipeError:
         return _nobody_reads()
     except OSError as error:
-        _nobody_reads()  # where the output is what failed, Python would say so once more
+        _nobody_reads()  # if stdout failed, Python would report it again at exit
         return _failed(str(error), EXIT_FAILED)
     return code if isinstance(code, int) else 0
 
@@ -117,7 +117,7 @@ def _global(
         bool, typer.Option("--version", help="Print the version and exit.", is_eager=True)
     ] = False,
     verbose: Annotated[
-        bool, typer.Option("--verbose", "-v", help="The same as --log-level debug of a command.")
+        bool, typer.Option("--verbose", "-v", help="The same as --log-level debug on a command.")
     ] = False,
 ) -> None:
     if show_version:
@@ -138,14 +138,14 @@ def demo(
     ] = False,
     cluster: Annotated[
         bool,
-        typer.Option("--cluster", help="Three etcd and three coordinators, killed under load."),
+        typer.Option("--cluster", help="Kill etcd nodes and coordinators under load."),
     ] = False,
 ) -> int:
-    """Show the problem and the answer on two real PostgreSQL servers, in half a minute.
+    """Demonstrate a crash and its recovery on two real PostgreSQL servers, in half a minute.
 
-    Starts two servers of its own (no root, no Docker), moves money between them, kills a process
-    with `kill -9` between the two commits, with hand-written code and with Syncpoint, and recovers.
-    Exits 0 if everything came out as told, 1 if not.
+    Starts its own two servers (no root, no Docker) and moves money between them. Kills a process
+    with `kill -9` between the two commits, first with hand-written code and then with Syncpoint,
+    and recovers. Exits 0 if every result was as expected, 1 if not.
     """
     with packages_of("demo"):
         from syncpoint.coordinator.commands.demo import story
@@ -170,18 +170,19 @@ def recover(
         typer.Option(
             min=0,
             metavar="SECONDS",
-            help="Keep trying until nothing is in doubt, for this long at most.",
+            help="Keep trying until nothing is in doubt, for at most this long.",
         ),
     ] = 0,
     json: Json = False,
 ) -> int:
-    """Finish what crashes have left behind: one recovery run, now.
+    """Recover in-doubt transactions once, now.
 
-    Commits what the log says is committed, rolls back transactions without a decision, and leaves
-    alone those that a living process still works on. Safe to run at any time and several times at
-    once. A participant that cannot be reached does not stop the recovery of the others.
+    Commits transactions that the log records as committed, rolls back those without a decision, and
+    skips those that a live process is still running. Safe to run at any time, even concurrently. An
+    unreachable participant does not stop the recovery of the others.
 
-    Exits 0 when nothing is left, 3 when something is still in doubt, 4 when a person is needed.
+    Exits 0 when nothing remains, 3 when something is still in doubt, 4 when something needs
+    attention.
     """
     from syncpoint.coordinator.commands.recover import run
     from syncpoint.coordinator.commands.target import load_used
@@ -197,8 +198,10 @@ def list_transactions(
         bool,
         typer.Option(
             "--all",
-            help="Also transactions that began a moment ago, and ended ones that are still "
-            "recorded.",
+            help=(
+                "Include transactions that have just started, and finished ones that are still "
+                "recorded."
+            ),
         ),
     ] = False,
     state: Annotated[
@@ -206,23 +209,23 @@ def list_transactions(
         typer.Option(
             "--state",
             metavar="STATE",
-            help="Only those that are in-flight, in-doubt, needs-person, committed or aborted.",
+            help="Show only this state: in-flight, in-doubt, needs-person, committed or aborted.",
         ),
     ] = None,
     json: Json = False,
 ) -> int:
-    """Show the transactions in flight for more than a second and those in doubt, oldest first.
+    """List transactions that are in doubt or in flight for over a second, oldest first.
 
-    Asks the living members, every participant and the log, and changes nothing; safe to run at any
-    time beside services. A participant that cannot be reached is named, and the rest is shown. Long
-    running actions that have not ended stand below.
+    Queries the live members, every participant and the log. Changes nothing; safe to run while
+    services are running. Unreachable participants are reported and the rest is shown. Unfinished
+    long running actions are listed at the end.
     """
     from syncpoint.coordinator.commands.list_transactions import parse_state, run
     from syncpoint.coordinator.commands.target import load_used
 
-    wanted = parse_state(state)
+    state_filter = parse_state(state)
     coordinator = load_used(config, application)
-    return run(coordinator, everything=everything, state=wanted, as_json=json)
+    return run(coordinator, everything=everything, state=state_filter, as_json=json)
 
 
 @app.command()
@@ -234,12 +237,12 @@ def show(
 ) -> int:
     """Show one transaction: its decision, its branches, what they block, and the next step.
 
-    Of every branch, what the log has recorded and what the participant really holds now, with the
-    sessions that wait for it; then the next step, its time, and the commands that you may type.
-    The id of a saga or of a long running action shows that. Changes nothing; safe to run at any
-    time beside services.
+    For each branch, shows its state in the log, its actual state at the participant, and the
+    sessions that it blocks. Then shows the next step, when it is due, and the commands that you can
+    run. Also accepts the id of a saga or a long running action. Changes nothing; safe to run while
+    services are running.
 
-    Exits 0, or 5 when there is nothing of that id.
+    Exits 0, or 5 when the id is not found.
     """
     from syncpoint.coordinator.commands.show import run
     from syncpoint.coordinator.commands.target import load_used
@@ -254,21 +257,22 @@ def resolve(
     reason: Reason,
     branch: Annotated[
         str | None,
-        typer.Option("--branch", metavar="B", help="The quarantined branch to end, by its id."),
+        typer.Option("--branch", metavar="B", help="The id of the quarantined branch to resolve."),
     ] = None,
     dry_run: DryRun = False,
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """End an undecided transaction by abort, or one quarantined branch by your word.
+    """Abort an undecided transaction, or commit or roll back one quarantined branch.
 
-    `resolve ID abort` proposes abort; if it stands, the branches are rolled back now. `resolve ID
-    --branch B commit` (or `rollback`) records your word, which cannot be changed, and ends the
-    branch: compare the databases before. Nothing that the log has decided can be contradicted.
+    `resolve ID abort` proposes an abort; if the log records it, the branches are rolled back now.
+    `resolve ID --branch B commit` (or `rollback`) records your decision and resolves the branch.
+    The decision is final, so compare the databases first. A decision in the log cannot be
+    overridden.
 
-    Exits 0, 3 when abort stands and a branch could not be rolled back yet, 4 when it contradicts
-    what stands.
+    Exits 0, 3 when the abort is recorded but a branch could not be rolled back yet, 4 when the
+    request contradicts a recorded decision.
     """
     from syncpoint.coordinator.commands.resolve import run
     from syncpoint.coordinator.commands.target import load_used
@@ -287,13 +291,14 @@ def forget(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Acknowledge branches that ended against the decision, once you have mended the databases.
+    """Acknowledge branches with a heuristic outcome, after you have repaired the databases.
 
-    They are no longer shown as needing a person; your name, the time and the reason are kept. A
-    quarantined branch that is still prepared is ended with `resolve` instead. ID may also be that
-    of a restore or a promotion, as `list` shows it.
+    They are no longer shown as needing attention. Your name, the time and the reason are recorded.
+    For a quarantined branch that is still prepared, use `resolve` instead. ID may also be the id of
+    a restore or a promotion, as shown by `list`.
 
-    Exits 0, 4 when something of it still needs a person, 5 when there is no such transaction.
+    Exits 0, 4 when part of the transaction still needs attention, 5 when there is no such
+    transaction.
     """
     from syncpoint.coordinator.commands.forget import run
     from syncpoint.coordinator.commands.target import load_used
@@ -308,7 +313,7 @@ def drain(
     timeout: Annotated[
         float,
         typer.Option(
-            min=0, metavar="SECONDS", help="Wait this long at most, then list what is left."
+            min=0, metavar="SECONDS", help="Wait at most this long, then list what remains."
         ),
     ] = 60,
     json: Json = False,
@@ -319,13 +324,13 @@ def drain(
         ),
     ] = False,
 ) -> int:
-    """Wait until nothing is prepared anywhere: before a dump, a backup, an upgrade.
+    """Wait until no transaction is prepared anywhere, before a dump, a backup or an upgrade.
 
-    Stop the services first, or their traffic. What crashes have left is ended as by `recover`.
+    Stop the services or their traffic first. In-doubt transactions are recovered as by `recover`.
 
-    Exits 0 when nothing is prepared and nothing unfinished, 3 when the time is over; then it
-    names what is left. Unfinished sagas and LRAs count if the decision log is in a participant's
-    database. A dump cannot move the log: use `log copy`.
+    Exits 0 when nothing is prepared or unfinished. On timeout, lists what remains and exits 3.
+    Unfinished sagas and LRAs count if the decision log is in a participant's database. A dump
+    cannot move the log: use `log copy`.
     """
     from syncpoint.coordinator.commands.drain import run
     from syncpoint.coordinator.commands.target import load_used
@@ -339,27 +344,25 @@ def check(
     application: Application = None,
     role_sql: Annotated[
         bool,
-        typer.Option(
-            "--role-sql", help="Only print the SQL that creates a role with the least rights."
-        ),
+        typer.Option("--role-sql", help="Only print the SQL that creates a least-privilege role."),
     ] = False,
     json: Json = False,
 ) -> int:
-    """Compare the settings of every participant and of the log with what is needed.
+    """Check the configuration of every participant and of the log.
 
-    Looks at versions, roles, slots, connections, standbys, timeouts, poolers, disks and clocks,
-    and tells the fix of each problem. Changes nothing; safe to run at any time, beside services
-    and before the first one. A participant that is down does not stop the check of the others.
+    Checks versions, roles, slots, connections, standbys, timeouts, poolers, disks and clocks, and
+    prints a fix for each problem. Changes nothing; safe to run at any time, even before the first
+    service starts. A participant that is down does not stop the other checks.
 
-    Exits 0 when all is as it must be, 2 when something must change.
+    Exits 0 when everything is healthy, 2 when something must change.
     """
     from syncpoint.coordinator.commands.check import run, show_role_sql
     from syncpoint.coordinator.commands.target import load_for_serving
 
-    coordinator, place = load_for_serving(config, application)
+    coordinator, serve_config = load_for_serving(config, application)
     if role_sql:
         return show_role_sql(coordinator, as_json=json)
-    return run(coordinator, place, as_json=json)
+    return run(coordinator, serve_config, as_json=json)
 
 
 app.command()(bench)
@@ -385,11 +388,11 @@ def _with_hint(error: typer.TyperException) -> str:
 
 
 def _terminated(number: int, frame: FrameType | None) -> NoReturn:
-    """End as after Ctrl-C, through every `finally`, so that no server is left running."""
+    """Exit through every `finally` block, as on Ctrl-C, so that no server is left running."""
     sys.exit(EXIT_TERMINATED)
 
 
 def _nobody_reads() -> int:
-    """Whoever read our output has had enough; Python must not complain about it at exit."""
+    """Drop a stdout that can no longer be written, so that Python does not flush it at exit."""
     sys.stdout = None
     return EXIT_FAILED

@@ -1,7 +1,7 @@
-"""What the command line does: a module or a package for each command, called by `coordinator.cli`.
+"""Implementations of CLI commands, each imported only when its command runs.
 
-Each command has one function that takes plain values and returns the exit code. Results go to
-stdout, progress to stderr; what goes wrong is raised and shown by `coordinator.cli` in one line.
+A command's entry function takes plain values and returns the exit code. Results go to stdout and
+progress to stderr. Errors are raised, and `coordinator.cli` prints them as one line.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`syncpoint token` and `syncpoint audit`: who may use the daemon, and what was done through it."""
+"""`syncpoint token` and `syncpoint audit`: the daemon's API tokens and audit log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TARGETS_SHOWN = 10
 
 token_app = typer.Typer(
     name="token",
-    help="Let people and programs use the daemon: create, list and revoke their tokens.",
+    help="Create, list and revoke the tokens that give access to the daemon.",
     rich_markup_mode="markdown",
 )
 audit_app = typer.Typer(
@@ -42,7 +42,7 @@ def create(
     role: Annotated[
         Role,
         typer.Option(
-            "--role", help="The rights that it gives; each role includes the ones before it."
+            "--role", help="The permissions to grant; each role includes those before it."
         ),
     ],
     days: Annotated[
@@ -52,15 +52,15 @@ def create(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Create a token and print it, once: only a hash of it is kept.
+    """Create a token and print it once. Only its hash is stored.
 
-    Send it as `Authorization: Bearer TOKEN`, or give it to the page to log in. It works at once,
-    also with a daemon that runs.
+    Send it as `Authorization: Bearer TOKEN`, or enter it on the login page. It takes effect
+    immediately, even in a running daemon.
     """
     from syncpoint.coordinator.commands.output import print_json
 
-    folder = _folder(config, application)
-    token, text = folder.create_token(at_terminal(), name, role, days)
+    directory = _folder(config, application)
+    token, text = directory.create_token(at_terminal(), name, role, days)
     if json:
         print_json({"token": text, **_as_plain(token)})
         return 0
@@ -80,14 +80,14 @@ def list_tokens(
 
     tokens = _folder(config, application).tokens.all()
     if json:
-        print_json([_as_plain(each) for each in tokens])
+        print_json([_as_plain(token) for token in tokens])
         return 0
-    for each in tokens:
-        until = "expired" if each.expired else f"until {_time(each.expires_ms)}"
-        line = f"{each.id}  {each.role:8}  {until:22}  {each.name}"
+    for token in tokens:
+        expiry = "expired" if token.expired else f"until {_time(token.expires_ms)}"
+        line = f"{token.id}  {token.role:8}  {expiry:22}  {token.name}"
         results().print(line, soft_wrap=True)
     if not tokens:
-        _tell("there are no tokens: `syncpoint token create NAME --role operator` makes one")
+        _tell("there are no tokens: `syncpoint token create NAME --role operator` creates one")
     return 0
 
 
@@ -100,14 +100,14 @@ def revoke(
     config: ConfigFile = None,
     application: Application = None,
 ) -> int:
-    """Revoke tokens: from now on they are refused, and sessions that began with them end."""
+    """Revoke tokens. They are rejected from now on, and their sessions end."""
     from syncpoint.coordinator.commands.output import results
 
     revoked = _folder(config, application).revoke_token(at_terminal(), name)
     if not revoked:
         raise ConfigurationError(f"there is no token {name!r}: `syncpoint token list` shows them")
-    for each in revoked:
-        results().print(f"revoked {each.id} of {each.name}", soft_wrap=True)
+    for token in revoked:
+        results().print(f"revoked {token.id} of {token.name}", soft_wrap=True)
     return 0
 
 
@@ -125,24 +125,24 @@ def verify(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Look whether a line of the audit log was changed, taken out or put in.
+    """Verify that no line of the audit log was changed, removed or inserted.
 
-    Lines that were cut off the end leave no trace in the file: keep the hash that this prints, or
-    the log records `audited` of the daemon, on another machine, and give the latest with `--last`.
+    Truncation leaves no trace in the file. To detect it, keep the hash that this command prints, or
+    the daemon's `audited` log records, on another machine, and pass the latest hash with `--last`.
 
-    Exits 0 when the chain is whole, 4 when it is not.
+    Exits 0 when the hash chain is intact, 4 when it is not.
     """
     from syncpoint.coordinator.commands.output import print_json, results
 
-    found = _folder(config, application).audit.verify(last or "")
-    code = EXIT_DAMAGED if found.problems else 0
+    verification = _folder(config, application).audit.verify(last or "")
+    code = EXIT_DAMAGED if verification.problems else 0
     if json:
-        print_json({**msgspec.to_builtins(found), "exit_code": code})
+        print_json({**msgspec.to_builtins(verification), "exit_code": code})
         return code
-    for problem in found.problems:
+    for problem in verification.problems:
         results().print(problem, soft_wrap=True)
-    if not found.problems:
-        print(f"{found.lines} lines, none of them changed; the last is {found.last}")
+    if not verification.problems:
+        print(f"{verification.lines} lines, none of them changed; the last is {verification.last}")
     return code
 
 
@@ -158,33 +158,33 @@ def list_audit(
 
     page = _folder(config, application).audit.read(limit=limit)
     if json:
-        print_json([msgspec.to_builtins(each) for each in page.entries])
+        print_json([msgspec.to_builtins(entry) for entry in page.entries])
         return 0
-    for each in page.entries:
-        what = " ".join(filter(None, (each.action, each.target, _named(each.targets))))
-        more = f" → {each.outcome} (line {each.of})" if each.outcome else f": {each.reason}"
-        line = f"{each.number}  {_time(each.at_ms)}  {each.by}  {what}{more}"
+    for entry in page.entries:
+        action = " ".join(filter(None, (entry.action, entry.target, _named(entry.targets))))
+        detail = f" → {entry.outcome} (line {entry.of})" if entry.outcome else f": {entry.reason}"
+        line = f"{entry.number}  {_time(entry.at_ms)}  {entry.by}  {action}{detail}"
         results().print(line.removesuffix(": "), soft_wrap=True)
     return 0
 
 
 def _named(targets: Sequence[str]) -> str:
-    """The first of many."""
-    told = list(targets[:TARGETS_SHOWN])
-    if more := len(targets) - len(told):
-        told.append(f"{more} more: see --json")
-    return f"({', '.join(told)})" if told else ""
+    """Format the first few targets of an audit entry, and count the rest."""
+    displayed = list(targets[:TARGETS_SHOWN])
+    if more := len(targets) - len(displayed):
+        displayed.append(f"{more} more: see --json")
+    return f"({', '.join(displayed)})" if displayed else ""
 
 
 def at_terminal() -> Principal:
-    """Who may write this machine's files as the daemon does: nothing could keep him from it."""
+    """Return the local user as an admin, since that user can write the daemon's files anyway."""
     return Principal(person(), Role.ADMIN, "terminal")
 
 
 def _as_plain(token: Token) -> dict[str, object]:
-    """Without what is secret of it."""
-    shown = ("id", "name", "role", "created_ms", "expires_ms", "expired")
-    return {name: getattr(token, name) for name in shown}
+    """Return the token's fields for `--json`, without its secret."""
+    fields = ("id", "name", "role", "created_ms", "expires_ms", "expired")
+    return {name: getattr(token, name) for name in fields}
 
 
 def _folder(config: ConfigFile, application: Application) -> AccessFolder:

@@ -1,4 +1,4 @@
-"""`syncpoint barrier`: the table behind which steps of sagas work in a database of their own."""
+"""The `syncpoint barrier` command group, and helpers that create a participant's tables."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ EXIT_DONE = 0
 
 barrier_app = typer.Typer(
     name="barrier",
-    help="Create the table for steps of sagas that name a participant as their `barrier`.",
+    help="Create the table for saga steps that name a participant as their `barrier`.",
     rich_markup_mode="markdown",
 )
 
 
 @barrier_app.callback()
 def barrier() -> None:
-    """Keep `create` a command of its own, also as the only one."""
+    """Keep `create` a subcommand; Typer would otherwise collapse a group of one."""
 
 
 @barrier_app.command()
@@ -40,17 +40,17 @@ def create(
         typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
     ] = False,
 ) -> int:
-    """Create the table `syncpoint_barrier` in the database NAME.
+    """Create the table `syncpoint_barrier` in the database NAME, unless it exists.
 
-    Harmless when it is there already. One table serves every saga.
+    One table serves every saga.
     """
     from syncpoint.coordinator.commands.target import load
     from syncpoint.participants.postgres import barrier_table
 
     participant = database_of(load(config, application), name, "has no barriers")
 
-    async def run(opened: PostgreSQL) -> bool:
-        return await opened.barriers.create()
+    async def run(database: PostgreSQL) -> bool:
+        return await database.barriers.create()
 
     return create_table(participant, barrier_table, run, only_print=only_print)
 
@@ -58,47 +58,47 @@ def create(
 def create_table(
     participant: PostgreSQL,
     table: ModuleType,
-    work: Callable[[PostgreSQL], Awaitable[bool]],
+    operation: Callable[[PostgreSQL], Awaitable[bool]],
     *,
     only_print: bool,
 ) -> int:
-    """Have `work` create the table that a module describes, or print its SQL; the exit code."""
+    """Create the table that the module `table` defines, or print its SQL; return the exit code."""
     from syncpoint.coordinator.commands.output import results
 
     if only_print:
         print(f"{table.CREATE};\n{table.GRANT} the_role_of_your_services;")
         return EXIT_DONE
-    created = asyncio.run(opened_alone(participant, work))
-    told = "Created" if created else "It is there already:"
-    results().print(f"{told} table {table.TABLE} in {participant.name}.", soft_wrap=True)
+    created = asyncio.run(opened_alone(participant, operation))
+    result = "Created" if created else "Already exists:"
+    results().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
     return EXIT_DONE
 
 
-def database_of(coordinator: Coordinator, name: str, lacks: str) -> PostgreSQL:
-    """The PostgreSQL participant of that name; of any other one it is said what it `lacks`."""
+def database_of(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
+    """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
     from syncpoint.participants.postgres import PostgreSQL
 
-    found = {each.name: each for each in coordinator.participants}.get(name)
-    if found is None:
-        there = ", ".join(each.name for each in coordinator.participants) or "none"
-        raise ConfigurationError(f"there is no participant {name!r}: there are {there}")
-    if not isinstance(found, PostgreSQL):
+    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
+    if participant is None:
+        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
+        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    if not isinstance(participant, PostgreSQL):
         raise ConfigurationError(
-            f"participant {name!r} is a {type(found).__name__}, which {lacks}: name a "
+            f"participant {name!r} is a {type(participant).__name__}, which {limitation}: name a "
             "PostgreSQL participant"
         )
-    return found
+    return participant
 
 
 async def opened_alone(
-    participant: PostgreSQL, work: Callable[[PostgreSQL], Awaitable[bool]]
+    participant: PostgreSQL, operation: Callable[[PostgreSQL], Awaitable[bool]]
 ) -> bool:
-    """Do something with that database alone, whatever else is down."""
+    """Open only this participant and run `operation`, even if the log or others are down."""
     from syncpoint.coordinator.coordinator import Coordinator
 
     coordinator = Coordinator("memory:", cluster="tables", participants=[participant])
     await coordinator.open(sweep=False)
     try:
-        return await work(participant)
+        return await operation(participant)
     finally:
         await coordinator.close()

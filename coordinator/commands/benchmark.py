@@ -1,4 +1,4 @@
-"""`syncpoint bench`: its options; what it measures is in `bench`."""
+"""Options of `syncpoint bench`, which `syncpoint._bench` implements."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ from syncpoint.coordinator.commands.options import Json, packages_of
 def bench(
     clients: Annotated[
         str,
-        typer.Option(
-            metavar="N,N,…", help="Numbers of transfers at once, measured one after the other."
-        ),
+        typer.Option(metavar="N,N,…", help="Numbers of concurrent clients, each measured in turn."),
     ] = "1,8,32,64",
     rounds: Annotated[
         int, typer.Option(min=1, max=1000, help="Number of rounds; the results are their medians.")
     ] = 5,
     seconds: Annotated[
-        float, typer.Option(min=0.05, max=3600, help="Length of one measurement.")
+        float, typer.Option(min=0.05, max=3600, help="Duration of one measurement.")
     ] = 3.0,
     only: Annotated[
         str | None,
@@ -32,32 +30,36 @@ def bench(
     ] = None,
     finished: Annotated[
         int,
-        typer.Option(min=1, max=100_000_000, help="Transactions in the log of the part growth."),
+        typer.Option(min=1, max=100_000_000, help="Transactions in the log for the growth part."),
     ] = 1_000_000,
     log: Annotated[
         Literal["sqlite", "postgresql", "etcd"],
         typer.Option(
-            help="With postgresql: also a log in one of the two databases. With etcd: also logs in "
-            "etcd of one node and of three."
+            help=(
+                "postgresql: also measure a log in one of the two databases. etcd: also measure "
+                "logs in etcd with one node and with three."
+            )
         ),
     ] = "sqlite",
     json: Json = False,
 ) -> int:
-    """Measure transfers over two databases, against hand-written loops on the same servers.
+    """Measure transfers across two databases against hand-written baselines on the same servers.
 
-    Starts two servers of its own. The hand-written loops prepare and commit on both sides in
-    parallel, without any log, so they lose money in a crash: they are what the databases allow,
-    with 8, 16 or 32 transfers let in at once, and unbounded. Where Java 17 and Maven are there,
-    Narayana makes the same transfers. Then the decision log alone, several coordinators on one log,
-    and whether a log with a million finished transactions is slower or needs more memory. Then
-    sagas of three steps, against loops by hand and, where it is installed, DBOS. Then transfers
-    from a database into a topic on a Kafka broker of its own, in each mode.
+    Starts its own two servers. The baselines prepare and commit in both databases in parallel, with
+    8, 16, 32 or unlimited concurrent transfers. They keep no log and would lose money in a crash,
+    so they show the most that the databases allow. If Java 17 and Maven are installed, Narayana
+    runs the same transfers.
 
-    With `--log postgresql` or `etcd` transfers are measured with the log there beside one in a file
-    and the loops by hand, each log alone, and several coordinators on it.
+    Further parts measure the decision log alone; several coordinators on one log; throughput and
+    memory with a million finished transactions in the log; three-step sagas against hand-written
+    loops and, if installed, DBOS; and transfers from a database to a topic on an embedded Kafka
+    broker, in each mode.
 
-    All of it takes half an hour; Ctrl-C ends it and tells what was measured until then.
-    `docs/performance.md` says what each figure means.
+    `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
+    transfers, for the log alone, and with several coordinators.
+
+    A full run takes half an hour. Ctrl-C stops it and prints the results so far.
+    `docs/performance.md` explains each figure.
     """
     with packages_of("demo"):
         from syncpoint.coordinator.commands.bench import cases, run

@@ -1,4 +1,4 @@
-"""`syncpoint check`: what is set against what is needed; see `coordinator.operating.checking`."""
+"""`syncpoint check`: print the findings of the configuration checks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _MARKS = {
 
 
 def run(coordinator: Coordinator, place: Serve, *, as_json: bool) -> int:
-    """Check, tell, and return the exit code."""
+    """Run the checks, print the report and return the exit code."""
     report = asyncio.run(check(coordinator))
     if findings := list(look_around(place)):
         report = msgspec.structs.replace(report, daemon=Checked("daemon", findings))
@@ -42,16 +42,16 @@ def run(coordinator: Coordinator, place: Serve, *, as_json: bool) -> int:
 
 
 def show_role_sql(coordinator: Coordinator, *, as_json: bool) -> int:
-    """What makes a role of least privilege at each participant that has such a thing."""
-    found = {
-        each.name: each.role_sql()
-        for each in coordinator.participants
-        if isinstance(each, Checkable)
+    """Print the SQL that creates a least-privilege role, for each participant that offers it."""
+    scripts = {
+        participant.name: participant.role_sql()
+        for participant in coordinator.participants
+        if isinstance(participant, Checkable)
     }
     if as_json:
-        print_json(found)
+        print_json(scripts)
     else:
-        print("\n".join(found.values()), end="")
+        print("\n".join(scripts.values()), end="")
     return EXIT_GOOD
 
 
@@ -69,29 +69,29 @@ def _show(report: Report, console: Console) -> None:
             table.add_column(column, no_wrap=True)
         table.add_column("message", overflow="fold")
         for finding in checked.findings:
-            told = Group(finding.message)
+            cell = Group(finding.message)
             if finding.fix:
                 fix = Text.assemble(("Fix:", "bold"), f" {visible(finding.fix)}")
-                told = Group(finding.message, fix)
-            table.add_row(_MARKS[finding.level], finding.subject, told)
+                cell = Group(finding.message, fix)
+            table.add_row(_MARKS[finding.level], finding.subject, cell)
         console.print(table)
     console.print(_summary(report), soft_wrap=True)
 
 
 def _summary(report: Report) -> str:
-    wrong, notes = report.count(Level.MUST_CHANGE), report.count(Level.NOTE)
-    noted = f"{notes} note{'' if notes == 1 else 's'}"
-    if wrong:
-        return f"{wrong} must change, {noted}."
-    return f"Nothing must change, {noted}."
+    problems, notes = report.count(Level.MUST_CHANGE), report.count(Level.NOTE)
+    notes_text = f"{notes} note{'' if notes == 1 else 's'}"
+    if problems:
+        return f"{problems} must change, {notes_text}."
+    return f"Healthy: nothing must change, {notes_text}."
 
 
 def _as_plain(report: Report, cluster: str) -> dict[str, Any]:
-    plain: dict[str, Any] = {
+    document: dict[str, Any] = {
         "cluster": cluster,
         "must_change": report.count(Level.MUST_CHANGE),
         "notes": report.count(Level.NOTE),
         "exit_code": _exit_code(report),
     }
-    plain.update(msgspec.to_builtins(report))
-    return plain
+    document.update(msgspec.to_builtins(report))
+    return document

@@ -1,8 +1,8 @@
-"""`syncpoint drain`: rounds of the sweep until nothing is prepared anywhere and nothing unfinished.
+"""`syncpoint drain`: run recovery rounds until nothing is prepared or unfinished anywhere.
 
-Nothing is left when every participant has answered and `syncpoint list` would be empty. Services
-that go on beginning transactions are to be stopped first; what they still drive is waited for.
-Sagas and LRAs count too if the log is in a participant's database, where a dump could lose them.
+Draining is complete when every participant has responded and `syncpoint list` would be empty.
+Services must stop starting transactions first; those in flight are awaited. Sagas and LRAs count
+too if the log is in a participant's database, where a dump could lose them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Progress = Callable[[int], None]
 
 
 class _Left(msgspec.Struct):
-    """What the last look saw; None when the log did not answer, and `log_error` says why."""
+    """Result of the latest poll. `snapshot` is None if the log failed with `log_error`."""
 
     picture: Picture | None = None
     log_error: str = ""
@@ -48,33 +48,33 @@ class _Left(msgspec.Struct):
 
     @property
     def nothing(self) -> bool:
-        picture = self.picture
-        return picture is not None and not (
-            picture.views or picture.unreachable or self.waits_for_sagas
+        snapshot = self.picture
+        return snapshot is not None and not (
+            snapshot.views or snapshot.unreachable or self.waits_for_sagas
         )
 
 
 def run(coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bool = False) -> int:
-    """Wait for at most `timeout` seconds, tell what is left, and return the exit code."""
+    """Drain for at most `timeout` seconds, report what remains and return the exit code."""
     bar = progress_bar(messages())
-    most = 0
+    peak = 0
     with bar:
         task = bar.add_task("draining", total=None)
 
-        def progress(left: int) -> None:
-            nonlocal most
-            most = max(most, left)
-            bar.update(task, completed=most - left, total=most)
+        def progress(remaining: int) -> None:
+            nonlocal peak
+            peak = max(peak, remaining)
+            bar.update(task, completed=peak - remaining, total=peak)
 
         with said_once():
-            left = asyncio.run(_drain(coordinator, timeout, progress, keep_log))
-    code = EXIT_DRAINED if left.nothing else EXIT_LEFT
+            status = asyncio.run(_drain(coordinator, timeout, progress, keep_log))
+    code = EXIT_DRAINED if status.nothing else EXIT_LEFT
     if as_json:
-        print_json(_as_plain(left, code))
-    elif left.picture is not None:
-        for line in _summarize(left):
+        print_json(_as_plain(status, code))
+    elif status.picture is not None:
+        for line in _summarize(status):
             results().print(line, soft_wrap=True)
-    for line in _what_is_left(left):
+    for line in _what_is_left(status):
         tell(line)
     return code
 
@@ -82,55 +82,55 @@ def run(coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bo
 async def _drain(
     coordinator: Coordinator, timeout: float, progress: Progress, keep_log: bool
 ) -> _Left:
-    give_up = time.monotonic() + timeout
-    left = _Left(keep_log=keep_log)
+    deadline = time.monotonic() + timeout
+    status = _Left(keep_log=keep_log)
     while True:
         try:
-            await _drain_open(coordinator, left, give_up, progress)
-            left.log_error = ""
+            await _drain_open(coordinator, status, deadline, progress)
+            status.log_error = ""
         except LogUnavailable as error:
-            left.picture, left.log_error = None, str(error)
-        remaining = give_up - time.monotonic()
-        if left.nothing or remaining <= 0:
-            return left
-        # The coordinator is opened anew, so that a participant which was down is found again.
+            status.picture, status.log_error = None, str(error)
+        remaining = deadline - time.monotonic()
+        if status.nothing or remaining <= 0:
+            return status
+        # Each attempt reopens the coordinator, to reconnect to participants that were down.
         await asyncio.sleep(min(REOPEN_SECONDS, remaining))
 
 
 async def _drain_open(
-    coordinator: Coordinator, left: _Left, give_up: float, progress: Progress
+    coordinator: Coordinator, status: _Left, deadline: float, progress: Progress
 ) -> None:
-    """Rounds until nothing is left, the time is over, or a participant cannot be reached.
+    """Run rounds until draining is complete, `deadline` passes or a participant is unreachable.
 
-    The coordinator stays open between them: a branch of a living member is acted on only by a
-    sweeper that has watched it.
+    The coordinator stays open between rounds, because a sweeper resolves a live member's branch
+    only if it has seen that branch before.
     """
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
         while True:
-            # A database that hangs holds a round up; what it has not ended is told all the same.
-            seconds = max(give_up - time.monotonic(), coordinator.settings.scan_timeout)
+            # A hanging database can stall a round; the remaining work must still be reported.
+            seconds = max(deadline - time.monotonic(), coordinator.settings.scan_timeout)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await coordinator.recover()
-            left.picture = await look(coordinator)
-            progress(len(left.picture.views))
-            over = time.monotonic() >= give_up
-            if not left.picture.views or left.picture.unreachable or over:
-                left.contents = await read_log_contents(coordinator)
-            if left.nothing or left.picture.unreachable or over:
+            status.picture = await look(coordinator)
+            progress(len(status.picture.views))
+            timed_out = time.monotonic() >= deadline
+            if not status.picture.views or status.picture.unreachable or timed_out:
+                status.contents = await read_log_contents(coordinator)
+            if status.nothing or status.picture.unreachable or timed_out:
                 return
-            await asyncio.sleep(PAUSE_SECONDS if left.picture.views else SAGA_PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_SECONDS if status.picture.views else SAGA_PAUSE_SECONDS)
     finally:
         await coordinator.close()
 
 
-def _summarize(left: _Left) -> list[str]:
+def _summarize(status: _Left) -> list[str]:
     """Describe the result, and the data that the log still holds."""
-    contents, lines = left.contents, []
-    if left.nothing and contents.has_unfinished_work:
+    contents, lines = status.contents, []
+    if status.nothing and contents.has_unfinished_work:
         lines.append("Nothing is prepared anywhere, and no transaction is unfinished.")
-    elif left.nothing:
+    elif status.nothing:
         lines.append("Nothing is prepared anywhere, and nothing is unfinished.")
     counts = {
         "unfinished sagas": contents.unfinished_sagas,
@@ -152,20 +152,21 @@ def _summarize(left: _Left) -> list[str]:
     return lines
 
 
-def _what_is_left(left: _Left) -> list[str]:
-    """A line each, with what to do about it."""
-    if left.picture is None:
-        return [f"{left.log_error}; once the log answers, run `syncpoint drain` again"]
+def _what_is_left(status: _Left) -> list[str]:
+    """Return one line, with its fix, for each obstacle to draining."""
+    if status.picture is None:
+        return [f"{status.log_error}; once the log responds, run `syncpoint drain` again"]
     lines = [
-        f"participant {name} cannot be reached: {why}; bring it back, then run `syncpoint drain` "
+        f"participant {name} cannot be reached: {reason}; bring it back, then run "
+        "`syncpoint drain` "
         "again"
-        for name, why in sorted(left.picture.unreachable.items())
+        for name, reason in sorted(status.picture.unreachable.items())
     ]
-    views = left.picture.views
+    views = status.picture.views
     lines += [_left_line(view) for view in views[:LINES_MAX]]
     if len(views) > LINES_MAX:
-        lines.append(f"{len(views) - LINES_MAX} more are left; `syncpoint list` shows them")
-    if left.waits_for_sagas:
+        lines.append(f"{len(views) - LINES_MAX} more remain; `syncpoint list` shows them")
+    if status.waits_for_sagas:
         lines.append(
             "unfinished sagas or LRAs are in this database's decision log, and a dump would lose "
             "them; `syncpoint sagas list` shows them. Let them end, or add --keep-log if the log "
@@ -175,24 +176,26 @@ def _what_is_left(left: _Left) -> list[str]:
 
 
 def _left_line(view: View) -> str:
-    to_be_typed = f"`syncpoint show {view.transaction}` says what to type"
+    hint = f"`syncpoint show {view.transaction}` shows what to run"
     advice = {
-        State.IN_FLIGHT: "its service works on it: stop the service, or wait longer with --timeout",
-        State.IN_DOUBT: f"recovery could not end it: {to_be_typed}, then drain again",
-        State.NEEDS_PERSON: f"it needs a person: {to_be_typed}",
+        State.IN_FLIGHT: (
+            "its service is running it: stop the service, or wait longer with --timeout"
+        ),
+        State.IN_DOUBT: f"recovery could not resolve it: {hint}, then drain again",
+        State.NEEDS_PERSON: f"it needs attention: {hint}",
         State.FINISHED: "run it again",
     }[view.state]
-    where = ", ".join(f"{each.participant} {each.state}" for each in view.branches)
-    return f"transaction {view.transaction} is left, {view.phase} ({where or 'empty'}): {advice}"
+    branches = ", ".join(f"{branch.participant} {branch.state}" for branch in view.branches)
+    return f"transaction {view.transaction} remains, {view.phase} ({branches or 'empty'}): {advice}"
 
 
-def _as_plain(left: _Left, code: int) -> dict[str, object]:
-    picture = left.picture
+def _as_plain(status: _Left, code: int) -> dict[str, object]:
+    snapshot = status.picture
     return {
-        "drained": left.nothing,
-        "left": [] if picture is None else [each.as_plain() for each in picture.views],
-        "unreachable": {} if picture is None else picture.unreachable,
-        "log_error": left.log_error,
-        "log_contents": None if picture is None else msgspec.to_builtins(left.contents),
+        "drained": status.nothing,
+        "left": [] if snapshot is None else [view.as_plain() for view in snapshot.views],
+        "unreachable": {} if snapshot is None else snapshot.unreachable,
+        "log_error": status.log_error,
+        "log_contents": None if snapshot is None else msgspec.to_builtins(status.contents),
         "exit_code": code,
     }

@@ -1,4 +1,4 @@
-"""`syncpoint forget`: a person has dealt with it; see `coordinator.operating.acknowledging`."""
+"""`syncpoint forget`: acknowledge incidents that an operator has dealt with."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EXIT_LEFT = 4
 
 
 def run(coordinator: Coordinator, transaction: str, reason: str, *, as_json: bool) -> int:
-    """Acknowledge, tell, and return the exit code. Raises `ConfigurationError` for a wrong id."""
+    """Acknowledge incidents and return the exit code. Raise `ConfigurationError` for a bad id."""
     if is_server_incident(transaction.strip()):
         return _run_for_server(coordinator, transaction.strip(), read_reason(reason), as_json)
     transaction_id, reason = parse_id(transaction), read_reason(reason)
@@ -43,8 +43,8 @@ def run(coordinator: Coordinator, transaction: str, reason: str, *, as_json: boo
         for incident in result.forgotten:
             results().print(f"acknowledged: {shown_incident(incident)}", soft_wrap=True)
     elif not result.left:
-        nothing = f"transaction {transaction_id}: there is nothing to acknowledge"
-        results().print(nothing, soft_wrap=True)
+        message = f"transaction {transaction_id}: there is nothing to acknowledge"
+        results().print(message, soft_wrap=True)
     for line in result.left.values():
         tell(line)
     return code

@@ -1,4 +1,4 @@
-"""`syncpoint list`: transactions in flight and in doubt; see `coordinator.operating.picture`."""
+"""`syncpoint list`: transactions that are in flight or in doubt."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from syncpoint.coordinator.operating.looking import look
 from syncpoint.coordinator.operating.picture import Picture, State, View, shown_age, shown_owner
 
 READ_MOST = 20_000
-"""So many are read for one table, when a filter leaves few of them."""
+"""Maximum number of transactions to read for one table when a filter matches few of them."""
 
 
 def parse_state(text: str | None) -> Which | None:
-    """The state that a filter names; raises `ConfigurationError` with those that there are."""
+    """Parse `--state`; raise `ConfigurationError` listing the valid states."""
     try:
         return None if text is None else Which(text)
     except ValueError as error:
@@ -36,47 +36,47 @@ def parse_state(text: str | None) -> Which | None:
 
 
 def run(coordinator: Coordinator, *, everything: bool, state: Which | None, as_json: bool) -> int:
-    """Look, tell, and return the exit code, which is 0."""
-    picture = asyncio.run(_list(coordinator, everything, state, as_json))
-    tell_unreachable(picture)
+    """Print the transactions and return the exit code, which is always 0."""
+    snapshot = asyncio.run(_list(coordinator, everything, state, as_json))
+    tell_unreachable(snapshot)
     return 0
 
 
 async def _list(
     coordinator: Coordinator, everything: bool, state: Which | None, as_json: bool
 ) -> Picture:
-    # Who asks for these has just missed one.
+    # A user who filters for finished transactions is usually looking for a recent one.
     newest_first = state is not None and state.is_over
     finished_too = newest_first or (everything and state is None)
 
-    def is_wanted(view: View) -> bool:
+    def matches(view: View) -> bool:
         return (state is None or state.has(view)) and (everything or not view.is_passing)
 
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        picture = await look(coordinator, finished_too=finished_too)
-        most = None if as_json else ROWS_MAX + 1
-        actions = [] if state else await saga_list.look_for_actions(coordinator, most)
-        views = _each(picture.views)
+        snapshot = await look(coordinator, finished_too=finished_too)
+        limit = None if as_json else ROWS_MAX + 1
+        actions = [] if state else await saga_list.look_for_actions(coordinator, limit)
+        views = _each(snapshot.views)
         if finished_too:
             log = coordinator.engine().log
-            views = views_beside(log, picture, backwards=newest_first)
+            views = views_beside(log, snapshot, backwards=newest_first)
         if as_json:
-            wanted = (each.as_plain() async for each in views if is_wanted(each))
-            rest = {"lras": msgspec.to_builtins(actions), "unreachable": picture.unreachable}
-            if picture.server_incidents:
-                rest["incidents"] = list(map(server_incident_json, picture.server_incidents))
-            await print_json_list("transactions", wanted, **rest)
+            rows = (entry.as_plain() async for entry in views if matches(entry))
+            rest = {"lras": msgspec.to_builtins(actions), "unreachable": snapshot.unreachable}
+            if snapshot.server_incidents:
+                rest["incidents"] = list(map(server_incident_json, snapshot.server_incidents))
+            await print_json_list("transactions", rows, **rest)
         else:
             others = "older" if newest_first else "younger"
-            await _show_first(views, is_wanted, others, is_long=finished_too)
-            for incident in picture.server_incidents:
+            await _show_first(views, matches, others, is_long=finished_too)
+            for incident in snapshot.server_incidents:
                 print_server_incident(incident, results())
     finally:
         await coordinator.close()
     if actions and not as_json:
         saga_list.show_sagas(actions, results())
-    return picture
+    return snapshot
 
 
 async def _each(views: list[View]) -> AsyncIterator[View]:
@@ -85,28 +85,28 @@ async def _each(views: list[View]) -> AsyncIterator[View]:
 
 
 async def _show_first(
-    views: AsyncIterator[View], is_wanted: Callable[[View], bool], others: str, *, is_long: bool
+    views: AsyncIterator[View], matches: Callable[[View], bool], others: str, *, is_long: bool
 ) -> None:
-    """Of a long list no more is read than is shown, or than anybody waits for."""
-    found: list[View] = []
-    read = left = 0
+    """Print one table of matching views. If `is_long`, stop at a full table or `MAX_SCANNED`."""
+    page: list[View] = []
+    read = matching = 0
     async for view in views:
         read += 1
-        if is_wanted(view):
-            found += [view] if len(found) < ROWS_MAX else []
-            left += 1
-        if is_long and (left > ROWS_MAX or read == READ_MOST):
+        if matches(view):
+            page += [view] if len(page) < ROWS_MAX else []
+            matching += 1
+        if is_long and (matching > ROWS_MAX or read == READ_MOST):
             break
-    left -= len(found)
-    _show(found, "" if not left else f"{others} ones" if is_long else f"{left} {others}")
+    matching -= len(page)
+    _show(page, "" if not matching else f"{others} ones" if is_long else f"{matching} {others}")
     if is_long and read == READ_MOST:
-        results().print(f"Only the newest {READ_MOST} were looked at; --json looks at all.")
+        results().print(f"Only the newest {READ_MOST} were searched; --json searches all.")
 
 
-def tell_unreachable(picture: Picture) -> None:
-    """A line on stderr for each participant whose branches are not known."""
-    for name, why in sorted(picture.unreachable.items()):
-        tell(f"participant {name} cannot be reached, so its branches are not shown: {why}")
+def tell_unreachable(snapshot: Picture) -> None:
+    """Print a line on stderr for each participant whose branches could not be read."""
+    for name, reason in sorted(snapshot.unreachable.items()):
+        tell(f"participant {name} cannot be reached, so its branches are not shown: {reason}")
 
 
 def _show(views: list[View], others: str) -> None:
@@ -130,9 +130,11 @@ def _show(views: list[View], others: str) -> None:
     if others:
         console.print(f"... and {others}; --json shows them all")
     if any(view.state is State.NEEDS_PERSON for view in views):
-        console.print("Where a person is needed, `syncpoint show ID` says why, and what to type.")
+        console.print(
+            "Needs attention: `syncpoint show ID` shows the reason and the command to run."
+        )
 
 
 def _shown_branches(view: View) -> list[str]:
-    lines = [f"{each.participant} {each.state}" for each in view.branches]
+    lines = [f"{branch.participant} {branch.state}" for branch in view.branches]
     return [*lines, f"{view.ended} of {len(lines)} ended"] if lines else ["none known"]

@@ -1,4 +1,4 @@
-"""`syncpoint locks list` and `free`: only the log is opened, and no participant."""
+"""`syncpoint locks list` and `locks free`. Both open only the log, not the participants."""
 
 from __future__ import annotations
 
@@ -27,54 +27,59 @@ EXIT_NO_SUCH = 5
 
 
 def show(coordinator: Coordinator, *, as_json: bool) -> int:
-    """Show every lock that is held, and return the exit code."""
+    """Print every held lock and return the exit code."""
 
     async def look() -> list[LockView]:
-        async with _opened(coordinator) as (_, found):
-            return found
+        async with _opened(coordinator) as (_, locks):
+            return locks
 
-    found = asyncio.run(look())
+    locks = asyncio.run(look())
     if as_json:
-        print_json([msgspec.to_builtins(each) for each in found])
+        print_json([msgspec.to_builtins(lock) for lock in locks])
         return EXIT_DONE
-    if not found:
+    if not locks:
         results().print("No lock is held.")
         return EXIT_DONE
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for heading in ("lock", "held by", "for", "token", "waiting"):
         table.add_column(heading, overflow="fold")
-    for each in found:
-        held = shown_age(max(now_ms() - each.since_ms, 0) / 1000)
-        waiting = ", ".join(f"{w.process} for {shown_age(w.seconds)}" for w in each.waiting)
-        table.add_row(each.name, each.holder, held, str(each.token), waiting or "nobody")
+    for lock in locks:
+        held = shown_age(max(now_ms() - lock.since_ms, 0) / 1000)
+        waiting = ", ".join(
+            f"{waiter.process} for {shown_age(waiter.seconds)}" for waiter in lock.waiting
+        )
+        table.add_row(lock.name, lock.holder, held, str(lock.token), waiting or "none")
     results().print(table)
     return EXIT_DONE
 
 
 def take_away(
-    coordinator: Coordinator, folder: AccessFolder, name: str, reason: str, *, as_json: bool
+    coordinator: Coordinator, directory: AccessFolder, name: str, reason: str, *, as_json: bool
 ) -> int:
-    """Free one for others, after it was written down, and return the exit code."""
+    """Record the action in the audit log, force the lock's release, and return the exit code."""
 
     async def act() -> tuple[int, str]:
-        async with _opened(coordinator) as (log, found):
-            view = next((each for each in found if each.name == name), None)
+        async with _opened(coordinator) as (log, locks):
+            view = next((lock for lock in locks if lock.name == name), None)
             if view is None:
-                return EXIT_NO_SUCH, f"nobody holds lock {name}: `syncpoint locks list` shows all"
-            folder.make()
-            async with folder.audit.action(at_terminal(), "free-lock", name, reason) as outcome:
+                return (
+                    EXIT_NO_SUCH,
+                    f"lock {name} is not held: `syncpoint locks list` shows the held locks",
+                )
+            directory.make()
+            async with directory.audit.action(at_terminal(), "free-lock", name, reason) as outcome:
                 if not await free(log, view):
                     outcome.text = "it has changed hands"
-                    return EXIT_CHANGED, f"lock {name} has just changed hands: look at it again"
+                    return EXIT_CHANGED, f"lock {name} has just changed hands: check its new holder"
             return EXIT_DONE, f"Lock {name} is free. {view.holder} cannot commit under it any more."
 
-    code, told = asyncio.run(act())
+    code, message = asyncio.run(act())
     if as_json:
-        print_json({"lock": name, "told": told, "exit_code": code})
+        print_json({"lock": name, "told": message, "exit_code": code})
     elif code:
-        tell(told)
+        tell(message)
     else:
-        results().print(told, soft_wrap=True)
+        results().print(message, soft_wrap=True)
     return code
 
 

@@ -1,4 +1,4 @@
-"""`syncpoint locks`: who holds what, and the table in which a database compares tokens."""
+"""The `syncpoint locks` command group: list and free locks, and create the fencing table."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 locks_app = typer.Typer(
     name="locks",
-    help="Show who holds which lock, free one, or let a database compare their tokens.",
+    help="List held locks, free one, or create the table for fencing tokens.",
     rich_markup_mode="markdown",
 )
 
@@ -22,9 +22,9 @@ locks_app = typer.Typer(
 def list_locks(
     config: ConfigFile = None, application: Application = None, json: Json = False
 ) -> int:
-    """Show the locks that are held: their holders, since when, and who waits.
+    """List held locks with their holders, ages and waiters.
 
-    Changes nothing; safe to run at any time beside services.
+    Changes nothing; safe to run while services are running.
     """
     from syncpoint.coordinator.commands.lock_list import show
     from syncpoint.coordinator.commands.target import load_used
@@ -40,12 +40,12 @@ def free(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Take a lock from its holder, so that the next one gets it.
+    """Force the release of a lock, so that the next waiter acquires it.
 
-    The holder is told at its next use, and its transactions under the lock abort. The audit log
-    keeps your name and the reason.
+    The holder finds out when it next uses the lock, and its transactions under the lock abort. The
+    audit log records your name and the reason.
 
-    Exits 0, 4 when the lock has just changed hands, 5 when nobody holds it.
+    Exits 0, 4 when the lock has just changed hands, 5 when it is not held.
     """
     from pathlib import Path
 
@@ -55,10 +55,10 @@ def free(
     from syncpoint.coordinator.operating.words import read_reason
     from syncpoint.coordinator.server.access.folder import AccessFolder
 
-    why, lock = read_reason(reason), check_name(name)
+    checked_reason, lock = read_reason(reason), check_name(name)
     coordinator = load_used(config, application)
-    folder = AccessFolder(Path(load_for_serving(config, application)[1].folder))
-    return take_away(coordinator, folder, lock, why, as_json=json)
+    directory = AccessFolder(Path(load_for_serving(config, application)[1].folder))
+    return take_away(coordinator, directory, lock, checked_reason, as_json=json)
 
 
 @locks_app.command()
@@ -71,18 +71,18 @@ def create(
         typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
     ] = False,
 ) -> int:
-    """Create the table `syncpoint_fence` in the database NAME.
+    """Create the table `syncpoint_fence` in the database NAME, unless it exists.
 
-    `connection(lock=lock)` of that participant compares tokens there. Harmless when it is there
-    already. One table serves every lock.
+    The participant's `connection(lock=lock)` checks fencing tokens in it. One table serves every
+    lock.
     """
     from syncpoint.coordinator.commands.barrier import create_table, database_of
     from syncpoint.coordinator.commands.target import load
     from syncpoint.participants.postgres import fence_table
 
-    participant = database_of(load(config, application), name, "compares no tokens")
+    participant = database_of(load(config, application), name, "does not check fencing tokens")
 
-    async def run(opened: PostgreSQL) -> bool:
-        return await opened.fences.create()
+    async def run(database: PostgreSQL) -> bool:
+        return await database.fences.create()
 
     return create_table(participant, fence_table, run, only_print=only_print)

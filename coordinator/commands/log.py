@@ -1,4 +1,4 @@
-"""The group `syncpoint log`: what is done to a decision log as a whole."""
+"""The `syncpoint log` command group, which administers a whole decision log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from syncpoint.coordinator.commands.log_store import copy, create, restored
 
 log_app = typer.Typer(
     name="log",
-    help="Make, copy, back up and restore the decision log.",
+    help="Create, copy, back up and restore the decision log.",
     rich_markup_mode="markdown",
 )
 for _command in (create, copy, backup, restore, restored):

@@ -1,6 +1,6 @@
-"""`syncpoint log backup` and `log restore`, for logs that are a file; others say how.
+"""`syncpoint log backup` and `log restore` for SQLite logs; other logs get instructions.
 
-Nothing but the log is opened: the participants may be down, and services run beside a backup.
+Only the log is opened, so participants may be down. Services may run during a backup.
 """
 
 from __future__ import annotations
@@ -26,30 +26,28 @@ def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")],
     config: ConfigFile = None,
     application: Application = None,
-    force: Annotated[
-        bool, typer.Option("--force", help="Replace FILE if it is there already.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
     json: Json = False,
 ) -> int:
-    """Copy the decision log to FILE, as it is at one moment, beside the services that use it.
+    """Write a consistent snapshot of the decision log to FILE. Services may keep running.
 
-    FILE appears whole and synced, readable by its owner alone, or not at all. Copy a log by this
-    command and by nothing else: a plain copy of its file misses decisions.
+    FILE is created atomically, synced to disk and readable only by its owner. Always back up a log
+    with this command: a plain copy of its file misses decisions.
     """
     from syncpoint.coordinator.commands.output import print_json, results
     from syncpoint.coordinator.log.sqlite.backup import back_up
 
     path, _ = _file_of_log(config, application)
     with _copied_pages("copying the log") as progress:
-        found = back_up(path, file, force=force, progress=progress)
+        contents = back_up(path, file, force=force, progress=progress)
     if json:
-        print_json({"file": str(file), **_as_plain(found)})
+        print_json({"file": str(file), **_as_plain(contents)})
         return 0
-    results().print(f"Backed up {_told(found)} to {file}.", soft_wrap=True)
+    results().print(f"Backed up {_told(contents)} to {file}.", soft_wrap=True)
     results().print(
-        "It lacks all later decisions. If it is restored, branches of later transactions that are "
-        "still prepared are quarantined for a person, and idempotency keys used since are free "
-        f"again. {_unfinished(found)}",
+        "The backup lacks all later decisions. If you restore it, prepared branches of later "
+        "transactions are quarantined for an operator, and idempotency keys used since then are "
+        f"free again. {_unfinished(contents)}",
         soft_wrap=True,
     )
     return 0
@@ -63,28 +61,27 @@ def restore(
     application: Application = None,
     force: Annotated[
         bool,
-        typer.Option(
-            "--force", help="Replace a log that is there already, and keep it under another name."
-        ),
+        typer.Option("--force", help="Replace an existing log, keeping it under another name."),
     ] = False,
     json: Json = False,
 ) -> int:
-    """Make a backup the decision log again. Only for a log that is lost or damaged.
+    """Restore the decision log from a backup. Use only if the log is lost or damaged.
 
-    End every process that uses the log first. The backup is checked, and its horizon raised to the
-    present: it lacks all later decisions, so no transaction of that time is presumed aborted.
-    Branches that are still prepared are quarantined and shown by `syncpoint list`, for you to
-    compare the databases and decide. Unfinished commits in the backup are finished again,
-    harmlessly.
+    Stop every process that uses the log first. The backup is verified and its horizon is raised to
+    the present: it lacks all later decisions, so no transaction from that period is presumed
+    aborted. Branches that are still prepared are quarantined and shown by `syncpoint list`, for you
+    to compare the databases and decide. Unfinished commits in the backup are completed again, which
+    is safe.
     """
     from syncpoint.coordinator.commands.output import print_json, results
     from syncpoint.coordinator.log.sqlite import restore as restoring
 
     path, members = _file_of_log(config, application)
-    alive = asyncio.run(members.alive())
-    if alive:
+    live_members = asyncio.run(members.alive())
+    if live_members:
         raise ConfigurationError(
-            f"the decision log {path} has living members ({', '.join(alive)}): end all processes "
+            f"the decision log {path} has live members ({', '.join(live_members)}): stop "
+            "all processes "
             "that use it, and try again"
         )
     with _copied_pages("checking the backup") as progress:
@@ -95,12 +92,12 @@ def restore(
         return 0
     results().print(f"Restored {_told(done.contents)} to {path}.", soft_wrap=True)
     if kept is not None:
-        results().print(f"The log that was there is kept as {kept}.", soft_wrap=True)
+        results().print(f"The previous log is kept as {kept}.", soft_wrap=True)
     for line in (
         "Decisions made after the backup are lost. Branches of those transactions that are still "
         "prepared are never presumed aborted: `syncpoint recover` quarantines them, `syncpoint "
-        "list` shows them, and `syncpoint resolve ID --branch B` ends each, once you have "
-        "compared the databases.",
+        "list` shows them, and `syncpoint resolve ID --branch B` resolves each one after you "
+        "have compared the databases.",
         _unfinished(done.contents),
         "Idempotency keys used after the backup are free again: a repeated request runs once more.",
     ):
@@ -109,7 +106,7 @@ def restore(
 
 
 def _file_of_log(config: Path | None, application: str | None) -> tuple[Path, Members]:
-    """Raises `ConfigurationError` for a log that is no file."""
+    """Return the log's path and membership; raise `ConfigurationError` if it is not a file."""
     from syncpoint.coordinator.commands.target import load
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.etcd import EtcdLog
@@ -139,8 +136,8 @@ def _file_of_log(config: Path | None, application: str | None) -> tuple[Path, Me
             "that, run `syncpoint log restored`; docs/log.md has the steps"
         )
     raise ConfigurationError(
-        f"the log {url} is in the memory of each process and ends with it: there is nothing to "
-        "back up or restore; name a file, unless this is a trial: sqlite:///syncpoint.db"
+        f"the log {url} exists only in the memory of each process: there is nothing to back up or "
+        "restore; outside of tests, configure a file: sqlite:///syncpoint.db"
     )
 
 
@@ -154,25 +151,28 @@ def _copied_pages(what: str) -> Iterator[Progress]:
         yield lambda done, of: bar.update(task, completed=done, total=of)
 
 
-def _told(found: Contents) -> str:
-    newest = datetime.fromtimestamp(found.newest_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    return f"the decision log {found.log} with {found.records} records, up to {newest},"
+def _told(contents: Contents) -> str:
+    newest = datetime.fromtimestamp(contents.newest_ms / 1000, UTC).strftime(
+        "%Y-%m-%d %H:%M:%S UTC"
+    )
+    return f"the decision log {contents.log} with {contents.records} records, up to {newest},"
 
 
-def _unfinished(found: Contents) -> str:
-    if not found.unfinished:
+def _unfinished(contents: Contents) -> str:
+    if not contents.unfinished:
         return "No commit in it is unfinished."
     return (
-        f"Of its commits {found.unfinished} are unfinished: `syncpoint recover`, or any service, "
-        "finishes them again, which does no harm where they have ended."
+        f"Of its commits {contents.unfinished} are unfinished: `syncpoint recover`, or any "
+        "service, "
+        "completes them again, which is safe even if they had already completed."
     )
 
 
-def _as_plain(found: Contents) -> dict[str, object]:
+def _as_plain(contents: Contents) -> dict[str, object]:
     return {
-        "log": found.log,
-        "version": found.version,
-        "records": found.records,
-        "unfinished": found.unfinished,
-        "newest_ms": found.newest_ms,
+        "log": contents.log,
+        "version": contents.version,
+        "records": contents.records,
+        "unfinished": contents.unfinished,
+        "newest_ms": contents.newest_ms,
     }

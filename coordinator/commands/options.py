@@ -1,4 +1,4 @@
-"""Options that commands in files of their own share."""
+"""Options and helpers that several commands share."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Application = Annotated[
     typer.Option(
         "--app",
         metavar="MODULE:ATTRIBUTE",
-        help="Take the coordinator object of a service's own code instead of a file.",
+        help="Use the coordinator object in a service's code instead of a file.",
     ),
 ]
 
@@ -49,7 +49,7 @@ LogFormat = Annotated[
     Format | None,
     typer.Option(
         "--log-format",
-        help="The format: lines for people, or one JSON object per line.",
+        help="The log format: plain text, or one JSON object per line.",
         show_default="text",
     ),
 ]
@@ -57,7 +57,7 @@ LogFormat = Annotated[
 
 @contextmanager
 def packages_of(extra: str) -> Iterator[None]:
-    """For imports of what an extra brings; `ConfigurationError` says how to install it."""
+    """Turn an `ImportError` into a `ConfigurationError` that says how to install `extra`."""
     try:
         yield
     except ImportError as error:
@@ -66,33 +66,33 @@ def packages_of(extra: str) -> Iterator[None]:
         ) from error
 
 
-def with_logs(command: Callable[..., Any], usual: Level = "warning") -> Callable[..., Any]:
-    """The command with the options of its logs, which are set up before it runs.
+def with_logs(command: Callable[..., Any], default_level: Level = "warning") -> Callable[..., Any]:
+    """Add `--log-level` and `--log-format` to a command, and set up logging before it runs.
 
-    Without `--log-level` it shows what `usual` says, and everything where `-v` asked for that.
+    Without `--log-level`, the level is `default_level`, or debug if `-v` was given.
     """
 
     @functools.wraps(command)
     def run(
-        *, log_level: Level | None = None, log_format: Format | None = None, **given: Any
+        *, log_level: Level | None = None, log_format: Format | None = None, **options: Any
     ) -> Any:
         if log_level is None and not shows_everything():
-            log_level = usual
+            log_level = default_level
         show(log_level, log_format or "text")
         speak(log_format or "text")
-        return command(**given)
+        return command(**options)
 
     log_level = typer.Option(
-        "--log-level", help="The lowest level that is logged to stderr.", show_default=usual
+        "--log-level", help="The lowest level that is logged to stderr.", show_default=default_level
     )
     added = {"log_level": Annotated[Level | None, log_level], "log_format": LogFormat}
-    own = inspect.signature(command, eval_str=True)
+    signature = inspect.signature(command, eval_str=True)
     parameters = [
-        *own.parameters.values(),
+        *signature.parameters.values(),
         *(
             inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=option)
             for name, option in added.items()
         ),
     ]
-    vars(run)["__signature__"] = own.replace(parameters=parameters)
+    vars(run)["__signature__"] = signature.replace(parameters=parameters)
     return run

@@ -1,6 +1,6 @@
-"""`syncpoint outbox`: the table of Kafka's mode `outbox`, what waits in it, and the relay.
+"""The `syncpoint outbox` command group: the outbox table, its backlog and the relay.
 
-`create` and `status` open the database alone: they work while Kafka and the log are down.
+`create` and `status` open only the database, so they work while Kafka and the log are down.
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ EXIT_LEFT = 3
 
 outbox_app = typer.Typer(
     name="outbox",
-    help="Create the table of Kafka's mode `outbox`, count the records that wait there, publish "
-    "them.",
+    help="Create the table for Kafka's `outbox` mode, show its backlog, or publish it.",
     rich_markup_mode="markdown",
 )
 
@@ -47,9 +46,9 @@ def create(
         typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
     ] = False,
 ) -> int:
-    """Create the table `syncpoint_outbox` in the database that is the outbox of NAME.
+    """Create the table `syncpoint_outbox` in the outbox database of NAME, unless it exists.
 
-    Harmless when it is there already. One table serves every Kafka participant of a database.
+    One table serves every Kafka participant of a database.
     """
     from syncpoint.coordinator.commands.output import results
     from syncpoint.coordinator.commands.target import load
@@ -60,9 +59,9 @@ def create(
         print(f"{outbox_table.CREATE};\n{outbox_table.GRANT} the_role_of_your_services;")
         return EXIT_DONE
     created = asyncio.run(outbox.create())
-    told = "Created" if created else "It is there already:"
-    where = f"{told} table {outbox_table.TABLE} in {outbox.database.name}."
-    results().print(where, soft_wrap=True)
+    result = "Created" if created else "Already exists:"
+    message = f"{result} table {outbox_table.TABLE} in {outbox.database.name}."
+    results().print(message, soft_wrap=True)
     return EXIT_DONE
 
 
@@ -73,7 +72,7 @@ def status(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Show how many rows wait to be published, by topic, and for how long the oldest has.
+    """Show the number of unpublished rows and the age of the oldest, by topic.
 
     Changes nothing; safe to run at any time.
     """
@@ -82,14 +81,14 @@ def status(
 
     _, outbox = _named(load(config, application), name)
     waiting = asyncio.run(outbox.waiting())
-    rows = sum(each.rows for each in waiting)
-    oldest = max((each.oldest_seconds for each in waiting), default=None)
+    rows = sum(backlog.rows for backlog in waiting)
+    oldest = max((backlog.oldest_seconds for backlog in waiting), default=None)
     if json:
         topics = msgspec.to_builtins(waiting)
         print_json({"rows": rows, "oldest_seconds": oldest, "topics": topics})
         return EXIT_DONE
     if not waiting:
-        results().print(f"Nothing waits in the outbox of {name}.", soft_wrap=True)
+        results().print(f"No rows are pending in the outbox of {name}.", soft_wrap=True)
         return EXIT_DONE
     results().print(_table(waiting))
     summary = f"{_rows(rows)}; the oldest has waited for {oldest:.1f} s."
@@ -103,16 +102,17 @@ def relay(
     config: ConfigFile = None,
     application: Application = None,
     once: Annotated[
-        bool, typer.Option("--once", help="Publish the records that wait now, then end.")
+        bool, typer.Option("--once", help="Publish the pending records, then exit.")
     ] = False,
 ) -> int:
-    """Publish what waits in the outbox of NAME, in order, until Ctrl-C or SIGTERM.
+    """Publish the rows in the outbox of NAME, in order, until Ctrl-C or SIGTERM.
 
-    Readers of committed records get each row exactly once, also after a crash. Run as many as you
-    like: one publishes, the others take over. Brokers or a database that are away are waited for. A
-    row that cannot be published holds the later rows of its topic, and is told with the fix.
+    Consumers that read committed records get each row exactly once, even after a crash. Any number
+    of relays can run: one publishes and the others stand by. A relay waits for unreachable brokers
+    and databases. A row that cannot be published blocks the later rows of its topic, and is
+    reported with a fix.
 
-    Exits 0 after a clean stop, 3 with --once when rows were left that cannot be published.
+    Exits 0 after a clean stop, or 3 with --once if unpublishable rows remain.
     """
     from syncpoint.coordinator.commands.target import load
 
@@ -122,22 +122,22 @@ def relay(
 
 
 def _named(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
-    """The participant and its outbox; raises `ConfigurationError` if there is none."""
-    found = {each.name: each for each in coordinator.participants}.get(name)
-    if found is None:
-        there = ", ".join(each.name for each in coordinator.participants) or "none"
-        raise ConfigurationError(f"there is no participant {name!r}: there are {there}")
-    outbox = getattr(found, "outbox", None)
+    """Return the named participant and its outbox, or raise `ConfigurationError`."""
+    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
+    if participant is None:
+        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
+        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    outbox = getattr(participant, "outbox", None)
     if outbox is None:
         raise ConfigurationError(
             f"participant {name!r} has no outbox: name a Kafka participant in mode outbox"
         )
-    events: Kafka = found  # type: ignore[assignment]
+    events: Kafka = participant  # type: ignore[assignment]
     return events, outbox
 
 
 async def _relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
-    """Until a signal, or with `once` until nothing waits; the exit code."""
+    """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
     from syncpoint.coordinator.commands.output import messages, progress_bar
     from syncpoint.coordinator.commands.signals import until_signal
     from syncpoint.participants.kafka import Relay
@@ -145,31 +145,32 @@ async def _relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
     published = 0
     bar = progress_bar(messages())
     with bar:
-        shown = bar.add_task(visible(f"publishing {events.name}"), total=None)
+        task = bar.add_task(visible(f"publishing {events.name}"), total=None)
 
         def progress(rows: int) -> None:
             nonlocal published
             published += rows
-            bar.update(shown, completed=published)
+            bar.update(task, completed=published)
 
         relay = Relay(coordinator, events, progress=progress)
-        with until_signal():  # what was being committed has ended then
+        with until_signal():  # a commit in progress finishes before the block exits
             async with coordinator:
                 tell(f"relay of {events.name} is open", logging.INFO)
                 await (relay.once() if once else relay.run())
     return _told(relay.held if once else {}, published)
 
 
-def _told(held: Mapping[int, str], published: int) -> int:
+def _told(blocked: Mapping[int, str], published: int) -> int:
     from syncpoint.coordinator.commands.output import results
 
     results().print(f"Published {_rows(published)}.")
-    for row, why in sorted(held.items()):
+    for row, reason in sorted(blocked.items()):
         tell(
-            f"row {row} and the later ones of its topic were left: {one_line(why)}; "
-            "mend that, or delete the row, and run it again"
+            f"row {row} and the later rows of its topic were not published: "
+            f"{one_line(reason)}; fix "
+            "that or delete the row, and run the relay again"
         )
-    return EXIT_LEFT if held else EXIT_DONE
+    return EXIT_LEFT if blocked else EXIT_DONE
 
 
 def _table(waiting: list[Waiting]) -> object:
@@ -179,9 +180,9 @@ def _table(waiting: list[Waiting]) -> object:
     table = Table(box=box.SIMPLE, pad_edge=False)
     for heading in ("topic", "rows", "first id", "oldest, seconds"):
         table.add_column(heading, justify="left" if heading == "topic" else "right")
-    for each in waiting:
-        cells = (str(each.rows), str(each.first_id), f"{each.oldest_seconds:.1f}")
-        table.add_row(each.topic, *cells)
+    for backlog in waiting:
+        cells = (str(backlog.rows), str(backlog.first_id), f"{backlog.oldest_seconds:.1f}")
+        table.add_row(backlog.topic, *cells)
     return table
 
 

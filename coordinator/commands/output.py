@@ -1,10 +1,9 @@
-"""Where commands print: results on stdout, progress and errors on stderr.
+"""Console output of commands: results on stdout, progress and errors on stderr.
 
-Colour, width and moving bars follow what is at the other end: a terminal gets all of them, a file
-or a CI log gets plain lines.
+A terminal gets colours and progress bars; a file or CI log gets plain lines.
 
-A string is one line of somebody's text, whatever it holds: more lines are a `Group` of strings, and
-colours a `Text`.
+Every string is treated as one line of untrusted text and is escaped. Print a `Group` of strings for
+several lines, and a `Text` for colours.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from syncpoint.coordinator.texts import visible, visible_json
 
 WIDTH_MIN, WIDTH_MAX = 80, 100
 ROWS_MAX = 50
-"""So many lines of a table are shown to people."""
+"""Maximum number of table rows, except with `--json`."""
 
 
 class _Console(Console):
-    """Shows strings as they are, without markup, and what cannot be seen of them as escapes."""
+    """Console that ignores markup and prints invisible characters as escapes."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(highlight=False, markup=False, emoji=False, **options)
@@ -36,9 +35,10 @@ class _Console(Console):
 
 
 def results() -> Console:
-    """The console for stdout; lines of prose stay readable on a very wide terminal.
+    """Return a console for stdout, with its width clamped.
 
-    On a very narrow one the terminal breaks lines, and no column of a table is cut off.
+    The maximum keeps prose readable. The minimum makes a narrow terminal wrap lines instead of
+    truncating table columns.
     """
     console = _Console()
     if not WIDTH_MIN <= console.width <= WIDTH_MAX:
@@ -47,17 +47,17 @@ def results() -> Console:
 
 
 def messages() -> Console:
-    """The console for stderr."""
+    """Return a console for stderr."""
     return _Console(stderr=True)
 
 
 def print_json(value: Any) -> None:
-    """One object on one line of stdout."""
+    """Print a value as one line of JSON on stdout."""
     print(_json(value), flush=True)
 
 
 async def print_json_list(name: str, values: AsyncIterator[Any], **others: Any) -> None:
-    """The same of an object that begins with a list, which is written as its values come."""
+    """Print a JSON object on one line, streaming `values` as the list under its first key."""
     print(f"{{{_json(name)}: [", end="")
     separator = ""
     async for value in values:
@@ -71,13 +71,13 @@ def _json(value: Any) -> str:
     text = visible_json(value)
     try:
         text.encode(getattr(sys.stdout, "encoding", None) or "utf-8")
-    except UnicodeEncodeError:  # ASCII has an escape for everything
+    except UnicodeEncodeError:  # fall back to ASCII escapes
         text = json.dumps(value)
     return text
 
 
 def progress_bar(console: Console) -> Progress:
-    """A bar that is drawn on a terminal only, and leaves nothing behind."""
+    """Create a progress bar that appears only on a terminal and is erased when done."""
     return Progress(
         TextColumn("{task.description}", markup=False),
         BarColumn(),

@@ -1,7 +1,8 @@
-"""`syncpoint recover`: rounds of the sweep until nothing is left that can be ended now.
+"""`syncpoint recover`: run recovery rounds until nothing more can be resolved.
 
-Two quick rounds at least, since a living member's branch is acted on when two rounds have seen it;
-then on for as long as a round ends something, or `wait` seconds, or until nothing is in doubt.
+A live member's branch is resolved only after two rounds have seen it, so at least two rounds run
+unless the first finds nothing. Rounds continue while they make progress, or for up to `wait`
+seconds while something is in doubt.
 """
 
 from __future__ import annotations
@@ -42,22 +43,22 @@ Progress = Callable[[int, int], None]
 
 
 class Finding(msgspec.Struct):
-    """One transaction that was found unfinished."""
+    """An unfinished transaction and the result of its recovery. The fields appear in `--json`."""
 
     transaction: TransactionId
     prepared_in: list[str]
     recorded: str
-    """What the log said when it was found: commit, abort, delegated, or nothing."""
+    """The decision in the log when it was found: commit, abort, delegated, or nothing."""
     result: str
     missing: list[str] = msgspec.field(default_factory=list)
-    """Participants of branches that have not ended, which are not configured here."""
+    """Participants of unfinished branches that are missing from this configuration."""
 
 
 class Report(msgspec.Struct):
-    """All rounds together; `last` is the state in which they ended.
+    """Combined result of all recovery rounds; `last` is the most recent round.
 
-    `in_doubt` are those that two rounds have seen: what a busy service has prepared just now, and
-    ends by itself a moment later, is none of them.
+    `in_doubt` holds only transactions seen in two consecutive rounds. That excludes those that a
+    busy service has just prepared and is about to finish.
     """
 
     last: Round = msgspec.field(default_factory=Round)
@@ -66,7 +67,7 @@ class Report(msgspec.Struct):
     aborted: int = 0
     quarantined: int = 0
     forgotten: set[TransactionId] = msgspec.field(default_factory=set)
-    """What a dry run found and a real one would quarantine."""
+    """Transactions that a dry run found and a real run would quarantine."""
     rounds: int = 0
     dry_run: bool = False
     log_error: str = ""
@@ -75,14 +76,16 @@ class Report(msgspec.Struct):
 
     @property
     def settled(self) -> bool:
-        """Waiting longer changes nothing: what is left, if anything, is for a person."""
+        """True if waiting cannot help: anything that remains needs an operator."""
         in_doubt = self.in_doubt - self.last.unreadable.keys()
         return self.rounds > 0 and not (in_doubt or self.last.unreachable or self.log_error)
 
     @property
     def parked(self) -> set[TransactionId]:
-        """In doubt until a process that has all of their participants ends them."""
-        return {each.transaction for each in self.findings.values() if each.missing} & self.in_doubt
+        """Transactions that only a process with all of their participants can resolve."""
+        return {
+            finding.transaction for finding in self.findings.values() if finding.missing
+        } & self.in_doubt
 
     @property
     def person_needed(self) -> bool:
@@ -100,7 +103,7 @@ class Report(msgspec.Struct):
 
 
 def run(coordinator: Coordinator, *, dry_run: bool, wait: float, as_json: bool) -> int:
-    """Recover, tell what was found and done, and return the exit code."""
+    """Recover, print the report and return the exit code."""
     bar = progress_bar(messages())
     with bar:
         task = bar.add_task("recovering", total=None)
@@ -123,26 +126,27 @@ async def _recover(
     coordinator: Coordinator, dry_run: bool, wait: float, progress: Progress
 ) -> Report:
     report = Report(dry_run=dry_run)
-    give_up = time.monotonic() + wait
+    deadline = time.monotonic() + wait
     while True:
         try:
             report.log_error = ""
-            await _recover_open(coordinator, report, give_up, progress)
+            await _recover_open(coordinator, report, deadline, progress)
         except LogUnavailable as error:
             report.log_error = str(error)
-        if report.settled or dry_run or time.monotonic() >= give_up:
+        if report.settled or dry_run or time.monotonic() >= deadline:
             return report
-        # The coordinator is opened anew, so that a participant which was down is found again.
-        await asyncio.sleep(min(WAITING_PAUSE_SECONDS, max(give_up - time.monotonic(), 0)))
+        # Each attempt reopens the coordinator, to reconnect to participants that were down.
+        await asyncio.sleep(min(WAITING_PAUSE_SECONDS, max(deadline - time.monotonic(), 0)))
 
 
 async def _recover_open(
-    coordinator: Coordinator, report: Report, give_up: float, progress: Progress
+    coordinator: Coordinator, report: Report, deadline: float, progress: Progress
 ) -> None:
-    """Rounds for as long as they end something, two at least, and until `give_up` if more is left.
+    """Open the coordinator and run rounds while they make progress, or until `deadline`.
 
-    The coordinator stays open between them: a branch of a living member is acted on only by a
-    sweeper that has watched it. It is to be opened anew where a participant is away.
+    The coordinator stays open between rounds, because a sweeper resolves a live member's branch
+    only if it has seen that branch before. If a participant is unreachable, the caller must reopen
+    it.
     """
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
@@ -151,15 +155,15 @@ async def _recover_open(
             latest = await coordinator.recover(progress, dry_run=report.dry_run)
             rounds += 1
             await _add(coordinator, report, latest)
-            ended_something = latest.committed or latest.aborted or latest.quarantined
-            quiet = rounds >= 2 and not ended_something
-            left = give_up - time.monotonic()
-            waits = left > 0 and not (report.dry_run or report.settled or latest.unreachable)
+            made_progress = latest.committed or latest.aborted or latest.quarantined
+            quiet = rounds >= 2 and not made_progress
+            remaining = deadline - time.monotonic()
+            waits = remaining > 0 and not (report.dry_run or report.settled or latest.unreachable)
             if latest.clean or (quiet and not waits):
                 _add_left_alone(report)
                 report.promotions = pending_promotions(await coordinator.engine().log.remembered())
                 return
-            await asyncio.sleep(min(WAITING_PAUSE_SECONDS, left) if quiet else PAUSE_SECONDS)
+            await asyncio.sleep(min(WAITING_PAUSE_SECONDS, remaining) if quiet else PAUSE_SECONDS)
     finally:
         await coordinator.close()
 
@@ -173,15 +177,15 @@ async def _add(coordinator: Coordinator, report: Report, latest: Round) -> None:
     report.quarantined += latest.quarantined
     for case in latest.cases:
         report.findings[case.transaction] = await _finding(coordinator, report, case)
-    for transaction, why in latest.unreadable.items():
-        parked = f"parked: its record cannot be read: {one_line(why)}"
+    for transaction, reason in latest.unreadable.items():
+        parked = f"parked: its record cannot be read: {one_line(reason)}"
         report.findings[transaction] = Finding(transaction, [], "unreadable", parked)
 
 
 def _add_left_alone(report: Report) -> None:
     for transaction in report.in_doubt - report.findings.keys():
-        why = "left alone: a living process may still work on it"
-        report.findings[transaction] = Finding(transaction, [], "", why)
+        reason = "skipped: a live process may still be running it"
+        report.findings[transaction] = Finding(transaction, [], "", reason)
 
 
 async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Finding:
@@ -189,7 +193,7 @@ async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Find
     named = record.decision.named if record else case.branches
     ended = record.ended if record else frozenset()
     waits_for = {branch.participant for branch in named if branch.id not in ended}
-    missing = sorted(waits_for - {each.name for each in coordinator.participants})
+    missing = sorted(waits_for - {participant.name for participant in coordinator.participants})
     in_doubt = case.transaction in report.last.in_doubt
     if report.dry_run:
         result = _WOULD[await coordinator.status(case.transaction)]
@@ -208,45 +212,50 @@ async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Find
     )
 
 
-def _why_in_doubt(missing: list[str], away: list[str]) -> str:
+def _why_in_doubt(missing: list[str], unreachable: list[str]) -> str:
     if missing:
         return f"parked: not configured here: {', '.join(missing)}"
-    return f"in doubt: waits for {', '.join(away)}" if away else "in doubt: to be tried again"
+    return (
+        f"in doubt: waiting for {', '.join(unreachable)}"
+        if unreachable
+        else "in doubt: will be retried"
+    )
 
 
 _WOULD = {
     Status.COMMITTED: "would commit",
     Status.ABORTED: "would roll back",
-    Status.FORGOTTEN: "would be quarantined for a person: the log has forgotten that age",
+    Status.FORGOTTEN: "would be quarantined: older than the log's horizon",
     Status.UNDECIDED: "would roll back, unless a commit is recorded first",
 }
 
 _RESULTS = {
     Status.COMMITTED: "committed",
     Status.ABORTED: "rolled back",
-    Status.FORGOTTEN: "older than the log: shown to a person, if it is still there",
-    Status.UNDECIDED: "ended by another process",
+    Status.FORGOTTEN: "older than the log's horizon: needs attention if still prepared",
+    Status.UNDECIDED: "resolved by another process",
 }
 
 
 def _what_is_left(report: Report) -> list[str]:
-    """Why the exit code is not 0, a line each, with what to do about it."""
+    """Return one line, with its fix, for each reason why the exit code is not 0."""
     lines = [
-        f"participant {name} cannot be reached: {why}; bring it back, then run "
+        f"participant {name} cannot be reached: {reason}; bring it back, then run "
         "`syncpoint recover` again (or wait for it with --wait 60)"
-        for name, why in sorted(report.last.unreachable.items())
+        for name, reason in sorted(report.last.unreachable.items())
     ]
     if report.log_error:
-        lines.append(f"{report.log_error}; once the log answers, run `syncpoint recover` again")
+        lines.append(f"{report.log_error}; once the log responds, run `syncpoint recover` again")
     lines += [
-        f"the record of transaction {transaction} cannot be read: {why}; run a version of "
+        f"the record of transaction {transaction} cannot be read: {reason}; run a version of "
         "syncpoint that can, or restore the log from its backup"
-        for transaction, why in sorted(report.last.unreadable.items())
+        for transaction, reason in sorted(report.last.unreadable.items())
     ]
     lines += [
-        f"transaction {each} is parked: {', '.join(report.findings[each].missing)} is not "
+        f"transaction {parked_id} is parked: "
+        f"{', '.join(report.findings[parked_id].missing)} is not "
         "configured here; recover where it is, or put it back into the configuration"
-        for each in sorted(report.parked)[:ROWS_MAX]
+        for parked_id in sorted(report.parked)[:ROWS_MAX]
     ]
     restores = sum(map(is_restore, report.last.incidents))
     if restores:
@@ -256,13 +265,13 @@ def _what_is_left(report: Report) -> list[str]:
         )
     if branches := len(report.last.incidents) - restores:
         lines.append(
-            f"{_branches(branches)} for a person: compare the databases, mend "
-            "them by hand, and type the command shown above for each"
+            f"{_branches(branches)} attention: compare the databases, repair them manually, and "
+            "run the command shown above for each"
         )
     if report.forgotten:
         lines.append(
-            f"{_transactions(len(report.forgotten))} older than the log remembers: `syncpoint "
-            "recover` leaves the branches as they are, and shows them to a person"
+            f"{_transactions(len(report.forgotten))} older than the log's horizon: `syncpoint "
+            "recover` leaves the branches prepared and quarantines them"
         )
     waiting = report.in_doubt - report.parked - report.last.unreadable.keys() - report.forgotten
     if waiting and not report.last.unreachable:
@@ -277,7 +286,7 @@ def _show(report: Report, console: Console) -> None:
     if report.findings:
         table = Table(box=box.SIMPLE, pad_edge=False)
         table.add_column("transaction", no_wrap=True)
-        for heading in ("prepared in", "the log says", "result"):
+        for heading in ("prepared in", "logged decision", "result"):
             table.add_column(heading)
         for _, finding in sorted(report.findings.items())[:ROWS_MAX]:
             cells = (", ".join(finding.prepared_in), finding.recorded, finding.result)
@@ -299,8 +308,8 @@ def _show_incident(incident: Incident, console: Console) -> None:
         f"{incident.participant}: {incident.kind or 'quarantined'}, branch {branch}",
         f"  {one_line(incident.evidence)}",
     ]
-    look_first = [] if xid is None else [f"syncpoint show {xid.transaction}"]
-    lines += [f"  type: {command}" for command in [*look_first, *to_type(incident)]]
+    show_command = [] if xid is None else [f"syncpoint show {xid.transaction}"]
+    lines += [f"  run: {command}" for command in [*show_command, *to_type(incident)]]
     for line in lines:
         console.print(line, soft_wrap=True)
 
@@ -309,24 +318,24 @@ def _summary(report: Report) -> str:
     if report.dry_run:
         return f"{_transactions(len(report.findings))} in doubt; nothing was changed (--dry-run)."
     if report.log_error and not report.in_doubt:
-        return "The log did not answer, so it is not known what is in doubt."
+        return "The log did not respond, so it is not known what is in doubt."
     if report.clean and not report.findings and not report.person_needed:
         return "Nothing is in doubt."
     return (
-        f"{report.committed} committed, {report.aborted} rolled back, "
-        f"{len(report.in_doubt)} still in doubt, {len(report.last.incidents)} for a person."
+        f"{report.committed} committed, {report.aborted} rolled back, {len(report.in_doubt)} "
+        f"still in doubt, {len(report.last.incidents)} needing attention."
     )
 
 
 def _plain_incident(incident: Incident) -> dict[str, object]:
-    """With the commands of which one is to be typed, once the databases have been compared."""
+    """Return the incident for `--json`, with the alternative commands that resolve it."""
     if is_restore(incident):
         return server_incident_json(incident)
     xid = Xid.parse(incident.gid)
     names = {} if xid is None else {"transaction": xid.transaction, "branch": xid.branch}
     kind = "quarantined" if incident.kind is None else str(incident.kind)
-    plain: dict[str, object] = msgspec.to_builtins(incident)
-    return plain | names | {"kind": kind, "commands": to_type(incident)}
+    document: dict[str, object] = msgspec.to_builtins(incident)
+    return document | names | {"kind": kind, "commands": to_type(incident)}
 
 
 def _transactions(count: int) -> str:
@@ -334,7 +343,7 @@ def _transactions(count: int) -> str:
 
 
 def _branches(count: int) -> str:
-    return "1 branch is" if count == 1 else f"{count} branches are"
+    return "1 branch needs" if count == 1 else f"{count} branches need"
 
 
 def _as_plain(report: Report) -> dict[str, object]:
@@ -343,7 +352,7 @@ def _as_plain(report: Report) -> dict[str, object]:
         **({"promotions": promotions} if promotions else {}),
         "committed": report.committed,
         "rolled_back": report.aborted,
-        # Null: not known.
+        # None means unknown.
         "in_doubt": sorted(report.in_doubt) or (None if report.log_error else []),
         "quarantined": report.quarantined,
         "incidents": [_plain_incident(incident) for incident in report.last.incidents],

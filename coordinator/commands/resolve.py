@@ -1,4 +1,4 @@
-"""`syncpoint resolve`: a person ends what waits; see `coordinator.operating.resolving`."""
+"""`syncpoint resolve`: apply an operator's decision to a transaction or a branch."""
 
 from __future__ import annotations
 
@@ -17,42 +17,45 @@ EXIT_LEFT = 3
 EXIT_REFUSED = 4
 
 
-def run(coordinator: Coordinator, order: Order, *, as_json: bool) -> int:
-    """Do it, tell what came of it, and return the exit code."""
-    refused, resolution = "", Resolution("")
+def run(coordinator: Coordinator, request: Order, *, as_json: bool) -> int:
+    """Apply the decision, print the result and return the exit code."""
+    rejection, resolution = "", Resolution("")
     try:
-        resolution = asyncio.run(_resolve(coordinator, order))
-    except Refusal as refusal:
-        refused = one_line(refusal)
-    code = EXIT_REFUSED if refused else EXIT_LEFT if resolution.left else EXIT_RESOLVED
+        resolution = asyncio.run(_resolve(coordinator, request))
+    except Refusal as error:
+        rejection = one_line(error)
+    code = EXIT_REFUSED if rejection else EXIT_LEFT if resolution.left else EXIT_RESOLVED
     if as_json:
-        print_json(_as_plain(order, resolution, refused, code))
+        print_json(_as_plain(request, resolution, rejection, code))
     elif resolution.said:
-        would = "dry run, nothing was changed: " if order.dry_run else ""
-        results().print(would + resolution.said, soft_wrap=True)
-    for line in filter(None, (refused, resolution.left)):
+        prefix = "dry run, nothing was changed: " if request.dry_run else ""
+        results().print(prefix + resolution.said, soft_wrap=True)
+    for line in filter(None, (rejection, resolution.left)):
         tell(line)
     return code
 
 
-async def _resolve(coordinator: Coordinator, order: Order) -> Resolution:
+async def _resolve(coordinator: Coordinator, request: Order) -> Resolution:
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        return await resolve(coordinator, order)
+        return await resolve(coordinator, request)
     finally:
         await coordinator.close()
 
 
-def _as_plain(order: Order, resolution: Resolution, refused: str, code: int) -> dict[str, object]:
+def _as_plain(
+    request: Order, resolution: Resolution, rejection: str, code: int
+) -> dict[str, object]:
     return {
-        "transaction": order.transaction,
-        "branch": order.branch,
-        "asked": order.verb,
-        "dry_run": order.dry_run,
-        "refused": refused,
+        "transaction": request.transaction,
+        "branch": request.branch,
+        "asked": request.verb,
+        "dry_run": request.dry_run,
+        "refused": rejection,
         "said": resolution.said,
         "branches": [
-            {"participant": each.participant, "branch": each.id} for each in resolution.branches
+            {"participant": branch.participant, "branch": branch.id}
+            for branch in resolution.branches
         ],
         "left": resolution.left,
         "ending": msgspec.to_builtins(resolution.ending),

@@ -1,4 +1,4 @@
-"""What commands read of sagas and write to them. Only the log is opened, and no participant."""
+"""Access to saga journals for commands. Only the log is opened, not the participants."""
 
 from __future__ import annotations
 
@@ -22,13 +22,18 @@ from syncpoint.saga.intervening import Judgement
 
 @asynccontextmanager
 async def opened(coordinator: Coordinator, *, decode: bool = True) -> AsyncIterator[Sagas]:
-    """Raises `ConfigurationError` for a log without journals, and `LogUnavailable`."""
+    """Open the coordinator's log for reading and writing saga journals.
+
+    Raises:
+        ConfigurationError: The log does not support journals.
+        LogUnavailable: The log cannot be reached.
+    """
     log, members = open_log(coordinator.log_url)
     await log.open()
     try:
         if not isinstance(log, Journal):
             scheme = coordinator.log_url.partition(":")[0]
-            raise ConfigurationError(f"a log of the kind {scheme}: keeps no sagas yet")
+            raise ConfigurationError(f"a log of the kind {scheme}: does not support sagas yet")
         journal = with_payload_codec(log, coordinator.payloads) if decode else log
         yield Sagas(journal, await members.alive())
     finally:
@@ -36,12 +41,15 @@ async def opened(coordinator: Coordinator, *, decode: bool = True) -> AsyncItera
 
 
 async def intervene(
-    coordinator: Coordinator, saga: str, judge: Callable[[Course, str], Judgement]
+    coordinator: Coordinator, saga: str, validate: Callable[[Course, str], Judgement]
 ) -> Judgement | None:
-    """As `saga.journals.intervene`; `judge` gets the person's name too."""
+    """Record an intervention if `validate` accepts it; return None if there is no such saga.
+
+    `validate` receives the saga's state and the operator's name.
+    """
     async with opened(coordinator) as sagas:
         journal = await select_journal(sagas.journal, saga)
-        return await journals.intervene(journal, saga, lambda each: judge(each, person()))
+        return await journals.intervene(journal, saga, lambda state: validate(state, person()))
 
 
 async def skip(coordinator: Coordinator, saga: str, step: str, reason: str) -> Judgement | None:
@@ -51,5 +59,5 @@ async def skip(coordinator: Coordinator, saga: str, step: str, reason: str) -> J
         if run is not None and is_action(run.start):
             return await skip_participant(sagas.journal, run.start.run, step, person(), reason)
         return await journals.intervene(
-            sagas.journal, saga, lambda course: intervening.skip(course, step, person(), reason)
+            sagas.journal, saga, lambda state: intervening.skip(state, step, person(), reason)
         )

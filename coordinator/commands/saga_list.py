@@ -1,4 +1,4 @@
-"""`syncpoint sagas list`: what runs, what goes back, what needs a person."""
+"""`syncpoint sagas list`: sagas that are running, compensating or parked."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from syncpoint.saga.model import State
 
 
 def parse_state(text: str | None) -> str | None:
-    """The state that a filter names; raises `ConfigurationError` with those that there are."""
-    states = {each.lower().replace("_", "-"): str(each) for each in State} | {PARKED: PARKED}
+    """Parse `--state`; raise `ConfigurationError` listing the valid states."""
+    states = {member.lower().replace("_", "-"): str(member) for member in State} | {PARKED: PARKED}
     if text is None:
         return None
-    if found := states.get(text.lower().replace("_", "-")):
-        return found
+    if state := states.get(text.lower().replace("_", "-")):
+        return state
     raise ConfigurationError(f"--state {text}: use one of {', '.join(states)}")
 
 
 def run(coordinator: Coordinator, *, everything: bool, state: str | None, as_json: bool) -> int:
-    """Look, tell, and return the exit code, which is 0."""
+    """Print the sagas and return the exit code, which is always 0."""
     ended_too = everything or state in MAY_HAVE_ENDED
     asyncio.run(_list(coordinator, ended_too, state, as_json))
     return 0
@@ -47,30 +47,30 @@ async def _list(
     coordinator: Coordinator, ended_too: bool, state: str | None, as_json: bool
 ) -> None:
     async with opened(coordinator) as sagas:
-        found = every_view(sagas, ended_too=ended_too)
-        wanted = (each async for each in found if state is None or each.is_in(state))
+        all_views = every_view(sagas, ended_too=ended_too)
+        matching = (view async for view in all_views if state is None or view.is_in(state))
         if as_json:
-            await print_json_list("sagas", (msgspec.to_builtins(each) async for each in wanted))
+            await print_json_list("sagas", (msgspec.to_builtins(view) async for view in matching))
             return
-        views = await _first(wanted, ROWS_MAX + 1)
+        views = await _first(matching, ROWS_MAX + 1)
     show_sagas(views, results())
 
 
-async def _first(found: AsyncIterator[SagaView], most: int | None) -> list[SagaView]:
-    """So many, or all; no more journals are read than that needs."""
+async def _first(all_views: AsyncIterator[SagaView], limit: int | None) -> list[SagaView]:
+    """Return the first `limit` views, or all if it is None, reading journals lazily."""
     views: list[SagaView] = []
-    async for view in found:
+    async for view in all_views:
         views.append(view)
-        if len(views) == most:
+        if len(views) == limit:
             break
     return views
 
 
-async def look_for_actions(coordinator: Coordinator, most: int | None) -> list[SagaView]:
-    """The long running actions that have not ended: so many, or all."""
+async def look_for_actions(coordinator: Coordinator, limit: int | None) -> list[SagaView]:
+    """Return up to `limit` unfinished long running actions, or all if it is None."""
     async with opened(coordinator) as sagas:
-        found = every_view(sagas, ended_too=False, which=lambda run: is_action(run.start))
-        return await _first(found, most)
+        all_views = every_view(sagas, ended_too=False, which=lambda run: is_action(run.start))
+        return await _first(all_views, limit)
 
 
 def show_sagas(views: list[SagaView], console: Console) -> None:
@@ -81,7 +81,7 @@ def show_sagas(views: list[SagaView], console: Console) -> None:
     table.add_column("saga, function", overflow="fold")
     table.add_column("age", no_wrap=True)
     table.add_column("state, owner", overflow="fold")
-    table.add_column("doing", overflow="fold")
+    table.add_column("activity", overflow="fold")
     for view in views[:ROWS_MAX]:
         table.add_row(
             Group(view.saga, view.function),
@@ -94,11 +94,11 @@ def show_sagas(views: list[SagaView], console: Console) -> None:
     if len(views) > ROWS_MAX:
         console.print("... and younger ones; --json shows them all")
     if any(view.parked for view in views):
-        console.print("A parked saga needs a person: `syncpoint sagas show ID` says what to type.")
+        console.print("A parked saga needs attention: `syncpoint sagas show ID` shows what to run.")
 
 
 def _doing(view: SagaView) -> list[str]:
-    waits = [f"waits for a process of {view.waits_for}"] if view.waits_for else []
+    waits = [f"waiting for a process of {view.waits_for}"] if view.waits_for else []
     progress = [] if view.progress is None else [shown_progress(view.progress)]
     return [view.parked] if view.parked else waits + (view.doing or [view.cause]) + progress
 

@@ -1,4 +1,4 @@
-"""`syncpoint sagas show ID`: what happened in one saga, when, and what may be done about it."""
+"""`syncpoint sagas show ID`: a saga's timeline and the commands available for it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CHARACTERS_MAX = 200
 
 
 def run(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
-    """Look, tell, and return the exit code. Raises `TransactionError` for a damaged journal."""
+    """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
     if run_if_there(coordinator, saga, as_json=as_json):
         return EXIT_SHOWN
     tell_none(saga, as_json=as_json)
@@ -39,23 +39,23 @@ def run(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
 
 
 def run_if_there(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
-    """Look and tell; False, and nothing told, if there is no such saga or action."""
-    shown = asyncio.run(_look(coordinator, named_in(saga)))
-    if shown is None:
+    """Print the saga or LRA with this id. If there is none, print nothing and return False."""
+    detail = asyncio.run(_look(coordinator, named_in(saga)))
+    if detail is None:
         return False
     if as_json:
-        print_json(_as_plain(shown))
+        print_json(_as_plain(detail))
     else:
-        _show(shown, results())
+        _show(detail, results())
     return True
 
 
 def tell_none(saga: str, *, as_json: bool) -> None:
-    """Say that there is no such saga, and why that may be."""
-    why = "it was never started, or has ended and is forgotten"
+    """Report that the saga does not exist, with the possible reasons."""
+    reason = "it was never started, or has finished and was purged"
     if as_json:
-        print_json({"saga": saga, "why": why, "exit_code": EXIT_NO_SUCH})
-    tell(f"no saga {saga}: {why}; `syncpoint sagas list --all` shows the ids")
+        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NO_SUCH})
+    tell(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
 
 
 async def _look(coordinator: Coordinator, saga: str) -> ShownSaga | None:
@@ -63,9 +63,9 @@ async def _look(coordinator: Coordinator, saga: str) -> ShownSaga | None:
         return await examine_saga(sagas, saga)
 
 
-def _commands(shown: ShownSaga) -> list[str]:
-    """What a person may type."""
-    return [_command(shown.run.start.saga, choice) for choice in shown.choices]
+def _commands(detail: ShownSaga) -> list[str]:
+    """Return the commands that an operator can run for this saga."""
+    return [_command(detail.run.start.saga, choice) for choice in detail.choices]
 
 
 def _command(saga: str, choice: Choice) -> str:
@@ -73,38 +73,38 @@ def _command(saga: str, choice: Choice) -> str:
     return f"syncpoint sagas {choice.verb} {typed(saga)}{step} --reason TEXT"
 
 
-def _show(shown: ShownSaga, console: Console) -> None:
-    line, began_ms = shown.line, shown.began_ms
-    took = (line.ended_ms or now_ms()) - began_ms
-    state = f"{line.state}, parked" if line.parked else str(line.state)
-    facts = {
-        "saga": shown.run.start.saga,
-        "function": shown.run.start.definition,
-        "run": shown.run.start.run,
-        "state": f"{state} {'after' if line.ended_ms else 'for'} {shown_age(took / 1000)}",
-        "owner": f"{line.owner or 'none yet'}{_alive(shown)}",
-        "service": shown.service.shown if shown.service else "",
-        "parent": _describe_relative(shown.parent) if shown.parent else "",
-        "waits for": _awaited(shown),
-        "now": ", ".join(line.doing())
-        if line.awaits or line.until_ms or line.encoded or line.awaited_children
+def _show(detail: ShownSaga, console: Console) -> None:
+    timeline, started_ms = detail.line, detail.began_ms
+    duration = (timeline.ended_ms or now_ms()) - started_ms
+    state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
+    fields = {
+        "saga": detail.run.start.saga,
+        "function": detail.run.start.definition,
+        "run": detail.run.start.run,
+        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {shown_age(duration / 1000)}",
+        "owner": f"{timeline.owner or 'none yet'}{_alive(detail)}",
+        "service": detail.service.shown if detail.service else "",
+        "parent": _describe_relative(detail.parent) if detail.parent else "",
+        "waiting for": _awaited(detail),
+        "now": ", ".join(timeline.doing())
+        if timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children
         else "",
-        "progress": "" if line.progress is None else shown_progress(line.progress),
-        "parked": one_line(line.parked),
-        "went back for": one_line(line.cause),
-        "result": _shortened(line.result) if line.result is not None else "",
+        "progress": "" if timeline.progress is None else shown_progress(timeline.progress),
+        "parked": one_line(timeline.parked),
+        "undo reason": one_line(timeline.cause),
+        "result": _shortened(timeline.result) if timeline.result is not None else "",
     }
-    for name, value in facts.items():
+    for name, value in fields.items():
         if value:
             console.print(f"{name:13} {value}", soft_wrap=True)
-    for child in shown.children:
+    for child in detail.children:
         console.print(f"{'child':13} {_describe_relative(child)}", soft_wrap=True)
-    _show_what_came(shown, console)
-    for command in _commands(shown):
-        console.print(f"{'type':13} {command}", soft_wrap=True)
-    tree = Tree(shown.run.start.definition)
-    for step in line.steps:
-        _add_step(tree, step, began_ms)
+    _show_what_came(detail, console)
+    for command in _commands(detail):
+        console.print(f"{'command':13} {command}", soft_wrap=True)
+    tree = Tree(detail.run.start.definition)
+    for step in timeline.steps:
+        _add_step(tree, step, started_ms)
     console.print(tree)
 
 
@@ -115,67 +115,73 @@ def _describe_relative(relative: Relative) -> str:
     return f"{relative.saga} ({', '.join(filter(None, details))})"
 
 
-def _show_what_came(shown: ShownSaga, console: Console) -> None:
-    """What people have asked for, and the events that were sent."""
-    line, began_ms = shown.line, shown.began_ms
-    for said in line.said:
-        at = _since(said.at_ms, began_ms)
-        who = "too late" if said.by == DEADLINE else "a person said"
-        told = f"{who:13} {said.what}, by {said.by} {at}: {said.reason}"
-        console.print(told, soft_wrap=True)
-    for event in line.events:
+def _show_what_came(detail: ShownSaga, console: Console) -> None:
+    """Print the operators' interventions and the events sent to the saga."""
+    timeline, started_ms = detail.line, detail.began_ms
+    for intervention in timeline.said:
+        at = _since(intervention.at_ms, started_ms)
+        label = "timed out" if intervention.by == DEADLINE else "operator"
+        text = f"{label:13} {intervention.what}, by {intervention.by} {at}: {intervention.reason}"
+        console.print(text, soft_wrap=True)
+    for event in timeline.events:
         by = f", by {event.by}" if event.by else ""
-        what = f"{event.name} {_shortened(event.value)}{by} {_since(event.at_ms, began_ms)}"
-        state = "not asked for yet" if event.state == "waiting" else event.state
-        why = f": {one_line(event.error)}" if event.error else ""
-        console.print(f"{'event':13} {what}: {state}{why}", soft_wrap=True)
+        description = (
+            f"{event.name} {_shortened(event.value)}{by} {_since(event.at_ms, started_ms)}"
+        )
+        state = "not yet received" if event.state == "waiting" else event.state
+        reason = f": {one_line(event.error)}" if event.error else ""
+        console.print(f"{'event':13} {description}: {state}{reason}", soft_wrap=True)
 
 
-def _awaited(shown: ShownSaga) -> str:
-    """What has to happen while no process of its service goes on with it."""
-    if not shown.waits_for or shown.service is None:
+def _awaited(detail: ShownSaga) -> str:
+    """Return a hint if the saga is waiting for a process of its service."""
+    if not detail.waits_for or detail.service is None:
         return ""
     return (
-        "a process of its service: start one. If it has another name or place now, say "
-        f"Sagas(coordinator, formerly=[{shown.service.short!r}])"
+        "a process of its service: start one. If the service was renamed or moved, use "
+        f"Sagas(coordinator, formerly=[{detail.service.short!r}])"
     )
 
 
-def _add_step(tree: Tree, step: StepLine, began_ms: int) -> None:
+def _add_step(tree: Tree, step: StepLine, started_ms: int) -> None:
     arguments = step.arguments
     if isinstance(arguments, dict):
         arguments = ", ".join(f"{name}={_plain(value)}" for name, value in arguments.items())
-    told = f"{step.name}({_shortened(arguments, quoted=False)})  {_took(step, began_ms)}"
-    branch = tree.add(told)
-    _add_failures(branch, step, began_ms)
+    text = f"{step.name}({_shortened(arguments, quoted=False)})  {_took(step, started_ms)}"
+    branch = tree.add(text)
+    _add_failures(branch, step, started_ms)
     if step.state == "succeeded":
         branch.add(f"returned {_shortened(step.result)}")
     elif step.error:
         branch.add(one_line(step.error))
     if step.compensation is not None:
-        undone = branch.add(f"compensation  {_took(step.compensation, began_ms)}")
-        _add_failures(undone, step.compensation, began_ms)
+        compensation_node = branch.add(f"compensation  {_took(step.compensation, started_ms)}")
+        _add_failures(compensation_node, step.compensation, started_ms)
 
 
-def _add_failures(tree: Tree, work: Work, began_ms: int) -> None:
-    for number, failure in enumerate(work.failures, 1):
-        at = _since(failure.at_ms, began_ms)
+def _add_failures(tree: Tree, operation: Work, started_ms: int) -> None:
+    for number, failure in enumerate(operation.failures, 1):
+        at = _since(failure.at_ms, started_ms)
         tree.add(f"attempt {number} failed {at}: {one_line(failure.error)}")
 
 
-def _took(work: Work, began_ms: int) -> str:
-    took = "" if work.ended_ms is None else f" in {(work.ended_ms - work.began_ms) / 1000:.3f} s"
-    return f"{work.state}{took}, began {_since(work.began_ms, began_ms)}"
+def _took(operation: Work, started_ms: int) -> str:
+    duration = (
+        ""
+        if operation.ended_ms is None
+        else f" in {(operation.ended_ms - operation.began_ms) / 1000:.3f} s"
+    )
+    return f"{operation.state}{duration}, started {_since(operation.began_ms, started_ms)}"
 
 
-def _since(at_ms: int, began_ms: int) -> str:
-    return f"at {max(at_ms - began_ms, 0) / 1000:.3f} s"
+def _since(at_ms: int, started_ms: int) -> str:
+    return f"at {max(at_ms - started_ms, 0) / 1000:.3f} s"
 
 
-def _alive(shown: ShownSaga) -> str:
-    if not shown.line.owner or shown.line.ended_ms is not None:
+def _alive(detail: ShownSaga) -> str:
+    if not detail.line.owner or detail.line.ended_ms is not None:
         return ""
-    return " alive" if shown.owner_alive else " dead"
+    return " alive" if detail.owner_alive else " dead"
 
 
 def _plain(value: Any) -> str:
@@ -183,7 +189,7 @@ def _plain(value: Any) -> str:
 
 
 def shown_progress(progress: Any) -> str:
-    """What a saga has published: words as they are, any other value as JSON."""
+    """Format a saga's published progress: strings verbatim, other values as JSON."""
     return _shortened(progress, quoted=not isinstance(progress, str))
 
 
@@ -192,19 +198,19 @@ def _shortened(value: Any, *, quoted: bool = True) -> str:
     return text if len(text) <= CHARACTERS_MAX else f"{text[: CHARACTERS_MAX - 1]}…"
 
 
-def _as_plain(shown: ShownSaga) -> dict[str, object]:
-    plain: dict[str, object] = msgspec.to_builtins(shown.line)
-    start = shown.run.start
+def _as_plain(detail: ShownSaga) -> dict[str, object]:
+    document: dict[str, object] = msgspec.to_builtins(detail.line)
+    start = detail.run.start
     return {
         "saga": start.saga,
         "run": start.run,
         "function": start.definition,
-        "began_ms": shown.began_ms,
-        "owner_alive": shown.owner_alive,
-        "service": shown.service.shown if shown.service else "",
-        "waits_for": shown.waits_for,
-        "parent": msgspec.to_builtins(shown.parent),
-        "children": msgspec.to_builtins(shown.children),
-        "commands": _commands(shown),
-        **plain,
+        "began_ms": detail.began_ms,
+        "owner_alive": detail.owner_alive,
+        "service": detail.service.shown if detail.service else "",
+        "waits_for": detail.waits_for,
+        "parent": msgspec.to_builtins(detail.parent),
+        "children": msgspec.to_builtins(detail.children),
+        "commands": _commands(detail),
+        **document,
     }

@@ -1,6 +1,6 @@
-"""`syncpoint sagas`: look at sagas, and say what only a person can.
+"""The `syncpoint sagas` command group: inspect sagas and intervene in them.
 
-Only the log is opened: databases and services may be down.
+Only the log is opened, so databases and services may be down.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ EXIT_NO_SUCH = 5
 
 sagas_app = typer.Typer(
     name="sagas",
-    help="Look at sagas and send them events; cancel, resume or compensate one; check a deploy.",
+    help="Inspect sagas, send them events, cancel, resume or compensate them, or check a deploy.",
     rich_markup_mode="markdown",
 )
 
@@ -38,28 +38,32 @@ def list_sagas(
     config: ConfigFile = None,
     application: Application = None,
     everything: Annotated[
-        bool, typer.Option("--all", help="Also ended sagas that are still recorded.")
+        bool, typer.Option("--all", help="Include finished sagas that are still recorded.")
     ] = False,
     state: Annotated[
         str | None,
         typer.Option(
             "--state",
             metavar="STATE",
-            help="Only those that are running, compensating, parked, completed, compensated or "
-            "failed-to-compensate.",
+            help=(
+                "Show only this state: running, compensating, parked, completed, compensated or "
+                "failed-to-compensate."
+            ),
         ),
     ] = None,
     json: Json = False,
 ) -> int:
-    """Show the sagas that have not ended, oldest first, and what they are doing.
+    """List unfinished sagas and what they are doing, oldest first.
 
-    Changes nothing; safe to run at any time beside services.
+    Changes nothing; safe to run while services are running.
     """
     from syncpoint.coordinator.commands.saga_list import parse_state, run
     from syncpoint.coordinator.commands.target import load_used
 
-    wanted = parse_state(state)
-    return run(load_used(config, application), everything=everything, state=wanted, as_json=json)
+    state_filter = parse_state(state)
+    return run(
+        load_used(config, application), everything=everything, state=state_filter, as_json=json
+    )
 
 
 @sagas_app.command()
@@ -68,7 +72,7 @@ def show(
 ) -> int:
     """Show one saga: its steps with their times, attempts, results and exceptions, as a tree.
 
-    And what a person may type now. Changes nothing; safe to run at any time beside services.
+    Also lists the commands available for it. Changes nothing; safe to run at any time.
 
     Exits 0, or 5 when there is no such saga.
     """
@@ -86,11 +90,12 @@ def cancel(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Ask a running saga to go back: everything that it did is undone.
+    """Cancel a running saga: all its steps are compensated.
 
-    The process that runs it is told within seconds; it counts if the pivot has not begun by then.
+    The process that runs it is notified within seconds. The request takes effect if the pivot has
+    not started by then.
 
-    Exits 0, 4 when it cannot go back any more, 5 when there is no such saga.
+    Exits 0, 4 when it can no longer be compensated, 5 when there is no such saga.
     """
     from syncpoint.saga import intervening
 
@@ -105,12 +110,12 @@ def compensate(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Have a parked saga go back by its journal alone; its function is not run any more.
+    """Compensate a parked saga from its journal alone, without running its function.
 
-    For a saga whose function was changed and does not fit it any longer. One that runs is asked
-    with `cancel`.
+    Use this when the function has changed and no longer matches the journal. For a running saga,
+    use `cancel`.
 
-    Exits 0, 4 when it cannot go back any more or is not parked, 5 when there is no such saga.
+    Exits 0, 4 when it can no longer be compensated or is not parked, 5 when there is no such saga.
     """
     from syncpoint.saga import intervening
 
@@ -125,7 +130,7 @@ def resume(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Let a parked saga try again, once what was wrong is mended.
+    """Resume a parked saga after you have fixed the cause.
 
     Exits 0, or 5 when there is no such saga.
     """
@@ -143,20 +148,22 @@ def skip(
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Wait no more for the compensation of STEP: undo by hand what it would have undone.
+    """Skip the compensation of STEP. You must undo the step manually.
 
-    The saga goes back without it and ends as failed to compensate, naming you and the reason.
-    In a long running action, STEP is the number or URL of a participant that is gone.
+    The saga compensates its other steps and ends as failed to compensate, recording your name and
+    the reason. In a long running action, STEP is the number or URL of a participant that is gone.
 
-    Exits 0, 4 when nothing of that name waits to be compensated, 5 when there is no such saga.
+    Exits 0, 4 when no such step is waiting to be compensated, 5 when there is no such saga.
     """
     from syncpoint.coordinator.commands import saga_journals
     from syncpoint.coordinator.commands.target import load_used
     from syncpoint.coordinator.operating.words import read_reason
 
-    why = read_reason(reason)
-    judged = asyncio.run(saga_journals.skip(load_used(config, application), saga, step, why))
-    return _report(saga, judged, as_json=json)
+    checked_reason = read_reason(reason)
+    result = asyncio.run(
+        saga_journals.skip(load_used(config, application), saga, step, checked_reason)
+    )
+    return _report(saga, result, as_json=json)
 
 
 @sagas_app.command()
@@ -165,29 +172,29 @@ def send(
     event: Annotated[str, typer.Argument(metavar="EVENT", help="The event's name.")],
     value: Annotated[
         str | None,
-        typer.Argument(metavar="[VALUE]", help="What it carries: JSON, or plain text."),
+        typer.Argument(metavar="[VALUE]", help="The payload: JSON, or plain text."),
     ] = None,
     key: Annotated[
         str | None,
-        typer.Option("--key", metavar="KEY", help="Of all events with one key the first counts."),
+        typer.Option("--key", metavar="KEY", help="Only the first event with this key counts."),
     ] = None,
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
 ) -> int:
-    """Send an event to a saga, which waits for it or will: an approval, a payment that came in.
+    """Send a saga an event that it awaits now or later, such as an approval or a payment.
 
-    Exits 0, 4 when the saga takes no events any more, or waits for another kind of value, and 5
-    when there is no such saga.
+    Exits 0, 4 when the saga no longer accepts events or expects another type of value, 5 when there
+    is no such saga.
     """
     from syncpoint.coordinator.commands.words import person
     from syncpoint.saga import intervening, sending
 
-    carried = None if value is None else sending.read_value(value)
-    sent = sending.made(event, carried, key, person())
+    payload = None if value is None else sending.read_value(value)
+    sent = sending.made(event, payload, key, person())
 
-    def judge(course: Course, by: str, why: str) -> Judgement:
-        return intervening.send(course, sent)
+    def judge(state: Course, by: str, checked_reason: str) -> Judgement:
+        return intervening.send(state, sent)
 
     return _say(config, application, saga, None, judge, as_json=json)
 
@@ -245,37 +252,41 @@ def _say(
     application: Application,
     saga: str,
     reason: str | None,
-    judge: Callable[[Course, str, str], Judgement],
+    validate: Callable[[Course, str, str], Judgement],
     *,
     as_json: bool,
 ) -> int:
-    """Record what a person asks for, tell what follows, and return the exit code."""
+    """Record an operator's intervention, print the result and return the exit code."""
     from syncpoint.coordinator.commands.saga_journals import intervene
     from syncpoint.coordinator.commands.target import load_used
     from syncpoint.coordinator.operating.words import read_reason
 
-    why = "" if reason is None else read_reason(reason)
-    judged = asyncio.run(
-        intervene(load_used(config, application), saga, lambda course, by: judge(course, by, why))
+    checked_reason = "" if reason is None else read_reason(reason)
+    result = asyncio.run(
+        intervene(
+            load_used(config, application),
+            saga,
+            lambda state, by: validate(state, by, checked_reason),
+        )
     )
-    return _report(saga, judged, as_json=as_json)
+    return _report(saga, result, as_json=as_json)
 
 
-def _report(saga: str, judged: Judgement | None, *, as_json: bool) -> int:
+def _report(saga: str, result: Judgement | None, *, as_json: bool) -> int:
     """Print the result of an intervention and return the exit code."""
     from syncpoint.coordinator.commands.output import print_json, results
     from syncpoint.coordinator.commands.saga_show import tell_none
 
-    if judged is None:
+    if result is None:
         tell_none(saga, as_json=as_json)
         return EXIT_NO_SUCH
-    code = EXIT_CONTRADICTS if judged.contradicts else EXIT_DONE
-    told = f"saga {saga} {judged.told}"
+    code = EXIT_CONTRADICTS if result.contradicts else EXIT_DONE
+    message = f"saga {saga} {result.told}"
     if as_json:
-        recorded = judged.event is not None
-        print_json({"saga": saga, "recorded": recorded, "told": told, "exit_code": code})
-    elif judged.contradicts:
-        tell(told)
+        recorded = result.event is not None
+        print_json({"saga": saga, "recorded": recorded, "told": message, "exit_code": code})
+    elif result.contradicts:
+        tell(message)
     else:
-        results().print(f"{told[0].upper()}{told[1:]}.", soft_wrap=True)
+        results().print(f"{message[0].upper()}{message[1:]}.", soft_wrap=True)
     return code

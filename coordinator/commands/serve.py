@@ -1,4 +1,4 @@
-"""`syncpoint serve`: the daemon, on what the file says and the options override."""
+"""`syncpoint serve` and `syncpoint worker`: commands that run until they are stopped."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ def serve(
     application: Application = None,
     host: Annotated[
         str | None,
-        typer.Option(help="The address to answer on, of this machine.", show_default="127.0.0.1"),
+        typer.Option(help="The local address to listen on.", show_default="127.0.0.1"),
     ] = None,
     port: Annotated[
         int | None,
-        typer.Option(help="The port to answer on; 0 takes a free one.", show_default="7979"),
+        typer.Option(help="The port to listen on; 0 picks a free one.", show_default="7979"),
     ] = None,
     certificate: Annotated[
         str | None, typer.Option(metavar="FILE", help="For TLS: the certificate, in PEM.")
     ] = None,
     key: Annotated[str | None, typer.Option(metavar="FILE", help="For TLS: its key.")] = None,
 ) -> int:
-    """Recover what crashes leave behind, all the time, and tell how things are.
+    """Run the daemon: continuous recovery, monitoring and the dashboard.
 
-    Runs beside services, and beside any number of others like it. Answers /healthz, /readyz and
-    /metrics. A log or a participant that is away is waited for. What the options say may stand in
-    the file too, in the table [serve].
+    Runs alongside services and any number of other daemons. Serves /healthz, /readyz and /metrics.
+    Waits for a log or participant that is unreachable. The options can also be set in the [serve]
+    table of the configuration file.
 
-    Who wants more than that logs in with a token, which `syncpoint token create` makes; on a
-    terminal a link is shown that does without. Other machines are answered by TLS alone.
+    Everything else requires a token from `syncpoint token create`. On a terminal, a login link is
+    printed that needs no token. Connections from other machines require TLS.
 
-    SIGTERM and Ctrl-C end it: what it drives has some seconds to end, the rest is left to others,
-    and it exits 0. A second signal ends it at once.
+    On SIGTERM or Ctrl-C, work in progress gets a few seconds to finish, the rest is left to other
+    processes, and the daemon exits 0. A second signal stops it immediately.
     """
     from syncpoint.coordinator.commands.target import load_for_serving
 
@@ -52,34 +52,36 @@ def serve(
         from syncpoint.coordinator.server.listening import is_loopback, listen, tls
         from syncpoint.coordinator.server.lra import Interface
 
-    coordinator, place = load_for_serving(config, application)
-    given = {"host": host, "port": port, "certificate": certificate, "key": key}
-    overriding = {name: value for name, value in given.items() if value is not None}
-    place = msgspec.structs.replace(place, **overriding)
-    context = tls(place.certificate, place.key)
-    warn(place)
-    with listen(place.host, place.port, secure=context is not None) as listener:
-        entrance = Entrance(
-            AccessFolder(Path(place.folder)),
+    coordinator, serve_config = load_for_serving(config, application)
+    options = {"host": host, "port": port, "certificate": certificate, "key": key}
+    overrides = {name: value for name, value in options.items() if value is not None}
+    serve_config = msgspec.structs.replace(serve_config, **overrides)
+    context = tls(serve_config.certificate, serve_config.key)
+    warn(serve_config)
+    with listen(serve_config.host, serve_config.port, secure=context is not None) as listener:
+        authenticator = Entrance(
+            AccessFolder(Path(serve_config.folder)),
             loopback=is_loopback(listener),
             secure=context is not None,
-            hosts=place.hosts,
-            proxies=place.proxies,
-            path=place.path,
-            open_metrics=place.open_metrics,
-            open_lra=place.open_lra,
-            per_second=place.requests_per_second,
+            hosts=serve_config.hosts,
+            proxies=serve_config.proxies,
+            path=serve_config.path,
+            open_metrics=serve_config.open_metrics,
+            open_lra=serve_config.open_lra,
+            per_second=serve_config.requests_per_second,
         )
         lra = Interface(
-            entrance.folder.audit,
-            callbacks=place.lra_callbacks,
-            url=place.lra_url,
-            is_open=place.open_lra,
-            loopback=place.lra_loopback,
-            ca=place.lra_ca,
-            proxied_hosts=entrance.hosts,
+            authenticator.folder.audit,
+            callbacks=serve_config.lra_callbacks,
+            url=serve_config.lra_url,
+            is_open=serve_config.open_lra,
+            loopback=serve_config.lra_loopback,
+            ca=serve_config.lra_ca,
+            proxied_hosts=authenticator.hosts,
         )
-        watcher = at_terminal() if sys.stderr.isatty() else None
-        serving = daemon.run(coordinator, listener, entrance, tls=context, watcher=watcher, lra=lra)
+        local_operator = at_terminal() if sys.stderr.isatty() else None
+        serving = daemon.run(
+            coordinator, listener, authenticator, tls=context, watcher=local_operator, lra=lra
+        )
         asyncio.run(serving)
     return 0

@@ -15,12 +15,12 @@ def print_server_incident(incident: Incident, console: Console) -> None:
     for line in (
         f"{incident.participant}: {incident_kind(incident)}",
         f"  {one_line(incident.evidence)}",
-        f"  type: {acknowledge_command(incident)}",
+        f"  run: {acknowledge_command(incident)}",
     ):
         console.print(line, soft_wrap=True)
 
 
 def server_incident_json(incident: Incident) -> dict[str, object]:
     """Return the incident as `--json` prints it."""
-    plain: dict[str, object] = msgspec.to_builtins(incident)
-    return plain | {"kind": incident_kind(incident), "commands": [acknowledge_command(incident)]}
+    document: dict[str, object] = msgspec.to_builtins(incident)
+    return document | {"kind": incident_kind(incident), "commands": [acknowledge_command(incident)]}

@@ -1,4 +1,4 @@
-"""Two real PostgreSQL servers for the demonstration and the benchmark, started side by side."""
+"""Embedded PostgreSQL servers for the demo and the benchmark."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 def two_servers(
     max_prepared_transactions: int = 64, settings: Mapping[str, str] | None = None
 ) -> Iterator[tuple[EmbeddedServer, ...]]:
-    """Two new ones, running in the block."""
+    """Run two new servers for the duration of the block."""
     servers = (
         EmbeddedServer(settings, max_prepared_transactions=max_prepared_transactions)
         for _ in range(2)
@@ -26,7 +26,7 @@ def two_servers(
 
 @contextmanager
 def running(*servers: EmbeddedServer) -> Iterator[tuple[EmbeddedServer, ...]]:
-    """Start them side by side, and stop them at the end of the block, however it ends."""
+    """Start the servers in parallel, and stop them however the block exits."""
     with ExitStack() as stack:
         for server in servers:
             stack.callback(server.close)
@@ -36,7 +36,7 @@ def running(*servers: EmbeddedServer) -> Iterator[tuple[EmbeddedServer, ...]]:
 
 
 def server_version(url: str) -> str:
-    """The version of the server, such as 18.6."""
+    """Return the server's version, such as 18.6."""
     with psycopg.connect(url) as connection:
         row = connection.execute("SHOW server_version").fetchone()
     return str(row[0]) if row else "unknown"

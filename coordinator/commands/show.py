@@ -1,9 +1,8 @@
-"""`syncpoint show ID`: what is known of one transaction, whom it blocks, and what happens next.
+"""`syncpoint show ID`: a transaction's state, the sessions that it blocks, and its next step.
 
-An id of a saga, or of a long running action, shows that as `syncpoint sagas show` does.
-
-What the record says of a branch and what its participant really holds stand side by side, and
-below them what a resource says of it in its own words. See `coordinator.operating.examining`.
+Each branch's recorded state is printed next to its actual state at the participant, followed by the
+resource's own details. The id of a saga or a long running action is handled as by `syncpoint sagas
+show`.
 """
 
 from __future__ import annotations
@@ -38,29 +37,29 @@ EXIT_NO_SUCH = 5
 
 
 def run(coordinator: Coordinator, transaction: str, *, as_json: bool) -> int:
-    """Look, tell, and return the exit code. Raises `ConfigurationError` for what is no id."""
+    """Print the transaction and return the exit code. Raise `ConfigurationError` for a bad id."""
     transaction_id = parse_id(named_in(transaction))
-    found = asyncio.run(_look(coordinator, transaction_id))
-    if found.shown is None:
+    lookup = asyncio.run(_look(coordinator, transaction_id))
+    if lookup.shown is None:
         if saga_show.run_if_there(coordinator, transaction_id, as_json=as_json):
             return EXIT_SHOWN
-        tell_none(transaction_id, found.status, as_json=as_json)
-        tell_unreachable(found.picture)
+        tell_none(transaction_id, lookup.status, as_json=as_json)
+        tell_unreachable(lookup.picture)
         return EXIT_NO_SUCH
     if as_json:
-        print_json(_as_plain(found.shown, found.picture))
+        print_json(_as_plain(lookup.shown, lookup.picture))
     else:
-        _show(found.shown, results())
-    tell_unreachable(found.picture)
+        _show(lookup.shown, results())
+    tell_unreachable(lookup.picture)
     return EXIT_SHOWN
 
 
 def tell_none(transaction: TransactionId, status: Status | None, *, as_json: bool) -> None:
-    """Say that there is no such transaction, and why that may be."""
-    why = why_none(status)
+    """Report that the transaction does not exist, with the possible reasons."""
+    reason = why_none(status)
     if as_json:
-        print_json({"transaction": transaction, "why": why, "exit_code": EXIT_NO_SUCH})
-    tell(f"no transaction {transaction}: {why}")
+        print_json({"transaction": transaction, "why": reason, "exit_code": EXIT_NO_SUCH})
+    tell(f"no transaction {transaction}: {reason}")
 
 
 async def _look(coordinator: Coordinator, transaction: TransactionId) -> Examined:
@@ -71,91 +70,91 @@ async def _look(coordinator: Coordinator, transaction: TransactionId) -> Examine
         await coordinator.close()
 
 
-def _show(shown: Shown, console: Console) -> None:
-    view = shown.view
-    facts = {
+def _show(detail: Shown, console: Console) -> None:
+    view = detail.view
+    fields = {
         "transaction": view.transaction,
-        "began": f"{shown_age(view.age_seconds)} ago",
+        "started": f"{shown_age(view.age_seconds)} ago",
         "state": f"{view.state}, {view.phase}",
         "owner": shown_owner(view).removeprefix("owner "),
-        "the log says": shown.decision,
+        "decision": detail.decision,
         **({"under locks": ", ".join(view.locks)} if view.locks else {}),
-        "attachment": f"{shown.attachment_bytes} bytes",
-        "next": shown.next.text,
+        "attachment": f"{detail.attachment_bytes} bytes",
+        "next": detail.next.text,
     }
-    lines = [f"{name:13} {value}" for name, value in facts.items()]
-    lines += [f"{'type':13} {command}" for command in shown.next.commands]
-    lines += [f"{'a person said':13} {shown_word(word)}" for word in shown.words]
+    lines = [f"{name:13} {value}" for name, value in fields.items()]
+    lines += [f"{'command':13} {command}" for command in detail.next.commands]
+    lines += [f"{'operator':13} {shown_word(decision)}" for decision in detail.words]
     for line in lines:
         console.print(line, soft_wrap=True)
-    _show_branches(shown.branches, console)
-    _show_details(shown, console)
-    _show_waiting(shown, console)
+    _show_branches(detail.branches, console)
+    _show_details(detail, console)
+    _show_waiting(detail, console)
 
 
 def _show_branches(branches: list[ShownBranch], console: Console) -> None:
     if not branches:
         return
     table = Table(box=box.SIMPLE, pad_edge=False)
-    for heading in ("participant", "branch", "the record", "really holds"):
+    for heading in ("participant", "branch", "recorded state", "actual state"):
         table.add_column(heading, overflow="fold")
-    for each in branches:
-        table.add_row(each.participant, each.branch, each.recorded, each.holds)
+    for branch in branches:
+        table.add_row(branch.participant, branch.branch, branch.recorded, branch.holds)
     console.print(table)
-    for each in branches:
-        if each.evidence:
-            console.print(f"{each.participant}: {each.evidence}", soft_wrap=True)
+    for branch in branches:
+        if branch.evidence:
+            console.print(f"{branch.participant}: {branch.evidence}", soft_wrap=True)
 
 
-def _show_details(shown: Shown, console: Console) -> None:
-    for name, why in shown.answers.told.unknown.items():
-        console.print(f"{name} gives no details: {why}", soft_wrap=True)
-    for each in shown.branches:
-        if not each.details:
+def _show_details(detail: Shown, console: Console) -> None:
+    for name, reason in detail.answers.told.unknown.items():
+        console.print(f"{name} returned no details: {reason}", soft_wrap=True)
+    for branch in detail.branches:
+        if not branch.details:
             continue
-        lines = [f"{each.participant}, branch {each.branch}:"]
-        width = max(map(len, each.details))
-        lines += [f"  {heading:{width}}  {value}" for heading, value in each.details.items()]
+        lines = [f"{branch.participant}, branch {branch.branch}:"]
+        width = max(map(len, branch.details))
+        lines += [f"  {heading:{width}}  {value}" for heading, value in branch.details.items()]
         console.print(Group(*lines), soft_wrap=True)
 
 
-def _show_waiting(shown: Shown, console: Console) -> None:
-    waiting = shown.answers.waiting
-    for name, why in waiting.unknown.items():
-        console.print(f"{name} does not tell which sessions wait: {why}", soft_wrap=True)
+def _show_waiting(detail: Shown, console: Console) -> None:
+    waiting = detail.answers.waiting
+    for name, reason in waiting.unknown.items():
+        console.print(f"{name} did not report its blocked sessions: {reason}", soft_wrap=True)
     if not waiting.waiters:
         if not waiting.unknown and waiting.asked:
-            console.print("No session waits for what it holds.")
+            console.print("No session is blocked by this transaction.")
         return
-    table = Table(box=box.SIMPLE, pad_edge=False, title="Sessions that wait", title_justify="left")
+    table = Table(box=box.SIMPLE, pad_edge=False, title="Blocked sessions", title_justify="left")
     table.add_column("participant", overflow="fold")
-    for heading in ("pid", "waits", "behind"):
+    for heading in ("pid", "waiting", "blocked by"):
         table.add_column(heading, no_wrap=True)
     table.add_column("query", overflow="fold")
-    for each in waiting.waiters:
+    for waiter in waiting.waiters:
         table.add_row(
-            each.participant,
-            str(each.session),
-            "?" if each.seconds is None else shown_age(each.seconds),
-            "the branch" if each.behind is None else str(each.behind),
-            each.query or f"({each.note})",
+            waiter.participant,
+            str(waiter.session),
+            "?" if waiter.seconds is None else shown_age(waiter.seconds),
+            "the branch" if waiter.behind is None else str(waiter.behind),
+            waiter.query or f"({waiter.note})",
         )
     console.print(table)
 
 
-def _as_plain(shown: Shown, picture: Picture) -> dict[str, object]:
-    """What `list` tells of it, and beside that: `next` is text, and its parts have their names."""
-    return shown.view.as_plain() | {
-        "decision": shown.decision,
-        "attachment_bytes": shown.attachment_bytes,
-        "branches": msgspec.to_builtins(shown.branches),
-        "waiters": msgspec.to_builtins(shown.answers.waiting.waiters),
-        "waiters_unknown": shown.answers.waiting.unknown,
-        "details_unknown": shown.answers.told.unknown,
-        "words": msgspec.to_builtins(shown.words),
-        "next": shown.next.text,
-        "acts": shown.next.actor,
-        "within_seconds": shown.next.within_seconds,
-        "commands": list(shown.next.commands),
-        "unreachable": picture.unreachable,
+def _as_plain(detail: Shown, snapshot: Picture) -> dict[str, object]:
+    """Return the fields of `list --json` plus the details. `next` is text; its parts follow it."""
+    return detail.view.as_plain() | {
+        "decision": detail.decision,
+        "attachment_bytes": detail.attachment_bytes,
+        "branches": msgspec.to_builtins(detail.branches),
+        "waiters": msgspec.to_builtins(detail.answers.waiting.waiters),
+        "waiters_unknown": detail.answers.waiting.unknown,
+        "details_unknown": detail.answers.told.unknown,
+        "words": msgspec.to_builtins(detail.words),
+        "next": detail.next.text,
+        "acts": detail.next.actor,
+        "within_seconds": detail.next.within_seconds,
+        "commands": list(detail.next.commands),
+        "unreachable": snapshot.unreachable,
     }

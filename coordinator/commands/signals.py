@@ -1,4 +1,4 @@
-"""How a command that runs until it is told to end hears of it."""
+"""Signal handling for commands that run until they are stopped."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ENDS = (signal.SIGINT, signal.SIGTERM)
 
 @contextmanager
 def until_signal() -> Iterator[None]:
-    """Ctrl-C or SIGTERM cancels the current task in the block, and ends the block quietly."""
+    """Cancel the current task on Ctrl-C or SIGTERM, and exit the block without an error."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     for number in ENDS:

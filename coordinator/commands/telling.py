@@ -1,4 +1,4 @@
-"""What a command says on stderr: lines for people, or objects among the records of its logs."""
+"""Messages of commands on stderr, as plain lines or as JSON log records."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ logger = logging.getLogger("syncpoint.commands")
 _form: Format = "text"
 
 
-def speak(form: Format) -> None:
-    """From now on `tell` as the logs do, whose form this is."""
+def speak(log_format: Format) -> None:
+    """Set the format of `notify`, to match the format of the logs."""
     global _form
-    _form = form
+    _form = log_format
 
 
 def tell(text: str, level: int = logging.ERROR) -> None:
-    """Say in one line what is left or went wrong, and what to do; the level counts in JSON only."""
+    """Print a one-line message on stderr. `level` is used only in the JSON format."""
     if _form == "json":
         log_event(logger, level, "told", "%s", text)
     else:
@@ -31,21 +31,21 @@ def tell(text: str, level: int = logging.ERROR) -> None:
 
 @contextmanager
 def said_once() -> Iterator[None]:
-    """Log no warning twice, though what remembers them ends whenever a coordinator is closed."""
-    said: set[str] = set()
+    """Suppress repeated warnings; a coordinator's own deduplication resets when it is reopened."""
+    logged: set[str] = set()
 
     def is_new(record: logging.LogRecord) -> bool:
         text = record.getMessage()
-        if record.levelno < logging.WARNING or text not in said:
-            said.add(text)
+        if record.levelno < logging.WARNING or text not in logged:
+            logged.add(text)
             return True
         return False
 
     loggers = logging.getLogger("syncpoint.recovery"), logging.getLogger("syncpoint.log")
-    for each in loggers:
-        each.addFilter(is_new)
+    for filtered_logger in loggers:
+        filtered_logger.addFilter(is_new)
     try:
         yield
     finally:
-        for each in loggers:
-            each.removeFilter(is_new)
+        for filtered_logger in loggers:
+            filtered_logger.removeFilter(is_new)

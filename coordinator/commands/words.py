@@ -1,4 +1,4 @@
-"""Who is at this terminal: what people say is recorded with their names."""
+"""Identify the operator who runs a command, for recorded decisions and the audit log."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import socket
 
 
 def person() -> str:
-    """Who is at this terminal, as user@host."""
+    """Return the current user as user@host."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container need not know its user by name
+    except (KeyError, OSError):  # in a container, the uid may have no user name
         user = str(os.getuid())
     return f"{user}@{socket.gethostname()}"

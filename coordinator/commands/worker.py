@@ -1,4 +1,4 @@
-"""`syncpoint worker`: a process that goes on with sagas which others have left."""
+"""`syncpoint worker`: a process that resumes sagas that other processes have abandoned."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ EXIT_STOPPED = 0
 
 
 def worker(config: ConfigFile = None, application: Application = None) -> int:
-    """Go on with sagas that others have left, until Ctrl-C or SIGTERM.
+    """Resume sagas that other processes have abandoned, until Ctrl-C or SIGTERM.
 
-    Needs the code of the sagas: --app names the coordinator in a module that imports them all. Run
-    as many workers as you like, beside services that run sagas themselves. Stopped, it lets the
-    steps that run come to their end; others go on with its sagas.
+    Needs the sagas' code: --app names the coordinator in a module that imports them all. Any number
+    of workers can run alongside services that run sagas themselves. When stopped, a worker lets
+    running steps finish, and other processes take over its sagas.
 
     Exits 0 after a clean stop.
     """
@@ -29,8 +29,10 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
     from syncpoint.saga import Sagas
 
     coordinator = load(config, application)
-    defined = [each.functions for each in coordinator.companions if isinstance(each, Sagas)]
-    names = [name for functions in defined for name in functions]
+    registries = [
+        companion.functions for companion in coordinator.companions if isinstance(companion, Sagas)
+    ]
+    names = [name for functions in registries for name in functions]
     if not names:
         raise ConfigurationError(
             "no saga is defined on this coordinator: name it in a module that imports them all, "
@@ -45,6 +47,6 @@ async def _work(coordinator: Coordinator, names: list[str]) -> None:
 
     with until_signal():
         async with coordinator:
-            runs = f"this worker runs the sagas {', '.join(names)}; Ctrl-C stops it"
-            tell(runs, logging.INFO)
+            message = f"this worker runs the sagas {', '.join(names)}; Ctrl-C stops it"
+            tell(message, logging.INFO)
             await asyncio.Event().wait()

@@ -1,4 +1,4 @@
-"""MicroProfile LRA: what its coordinators and participants say, and services as participants.
+"""MicroProfile LRA (long running actions): the wire protocol and the participant side.
 
-`syncpoint.lra` has the public names.
+`syncpoint.lra` exports the public names.
 """

@@ -1,4 +1,4 @@
-"""For FastAPI, Starlette, Django's ASGI and whatever else speaks ASGI 3."""
+"""LRA middleware for ASGI 3 applications, such as FastAPI, Starlette and Django."""
 
 from __future__ import annotations
 
@@ -23,10 +23,16 @@ Application = Callable[[Any, Any, Any], Awaitable[None]]
 
 
 class LRAMiddleware:
-    """`app.add_middleware(LRAMiddleware, participants=[orders])`.
+    """ASGI middleware that runs each request in its long running action and serves callbacks.
 
-    What a request does runs in the long running action that came with it, and the participants'
-    functions are called when that ends. Raises `ConfigurationError` for two of one name.
+    Install it with `app.add_middleware(LRAMiddleware, participants=[orders])`.
+
+    Args:
+        app: The application to wrap.
+        participants: The participants whose callbacks to serve.
+
+    Raises:
+        ConfigurationError: Two participants have the same name, or one is not a `Participant`.
     """
 
     def __init__(self, app: Application, *, participants: Iterable[Participant] = ()) -> None:
@@ -43,32 +49,32 @@ class LRAMiddleware:
         }
         path = scope["path"]
         below_root = path.removeprefix(scope.get("root_path", "").rstrip("/"))
-        found = self._callbacks.find(below_root) or self._callbacks.find(path)
-        if found is not None and scope["method"] == "PUT":
+        route = self._callbacks.find(below_root) or self._callbacks.find(path)
+        if route is not None and scope["method"] == "PUT":
             body, _ = await _read_ahead(receive)
-            await _send(send, *await self._call_back(*found, headers, body))
+            await _send(send, *await self._call_back(*route, headers, body))
             return
-        working, fingerprint = None, ""
+        action_context, fingerprint = None, ""
         if id := headers.get(CONTEXT.lower(), ""):
-            working = Working(Action(id, headers.get(PARENT.lower(), "")))
+            action_context = Working(Action(id, headers.get(PARENT.lower(), "")))
             body, receive = await _read_ahead(receive)
             target = f"{path}?{scope.get('query_string', b'').decode('latin-1')}"
             fingerprint = fingerprint_request(scope["method"], target, headers, body)
-        visiting = Visit(scope, fingerprint)
-        responder = _Responder(visiting, send)
-        token = visit.set(visiting)
+        request = Visit(scope, fingerprint)
+        interceptor = _Responder(request, send)
+        token = visit.set(request)
         try:
-            with within(working):
-                await self._app(scope, receive, responder)
+            with within(action_context):
+                await self._app(scope, receive, interceptor)
         except Exception:
-            was_refused = visiting.refused is not None
-            await responder.end_actions(500)
-            if not was_refused:
+            was_rejected = request.refused is not None
+            await interceptor.end_actions(500)
+            if not was_rejected:
                 raise
-            await responder.refuse()
+            await interceptor.refuse()
         finally:
             visit.reset(token)
-            for client, steps in visiting.record_status(500):  # there was no response
+            for client, steps in request.record_status(500):  # there was no response
                 run_in_background(client, steps)
 
     async def _call_back(
@@ -77,16 +83,16 @@ class LRAMiddleware:
         steps = self._callbacks.verify(participant, task, headers, body.decode("latin-1"))
         try:
             call = await participant._client.run(steps, pauses=())  # the coordinator retries
-        except ActionRefused as refused:
-            return refuse_unverified(refused)
+        except ActionRefused as rejection:
+            return refuse_unverified(rejection)
         return await _run(call) if isinstance(call, Call) else call
 
 
 class _Responder:
-    """ASGI `send` that ends the endpoint's action first, and replaces the response by a refusal."""
+    """ASGI `send` that first ends the endpoint's action, and sends a rejection if there is one."""
 
-    def __init__(self, visiting: Visit, send: Send) -> None:
-        self._visiting = visiting
+    def __init__(self, request: Visit, send: Send) -> None:
+        self._visiting = request
         self._send = send
         self._has_started = False
         self._has_refused = False
@@ -104,19 +110,19 @@ class _Responder:
         for client, steps in self._visiting.record_status(status):
             try:
                 await client.run(steps)
-            except ActionRefused as refused:
-                self._visiting.refused = refused
+            except ActionRefused as rejection:
+                self._visiting.refused = rejection
 
     async def refuse(self) -> None:
-        """Send the refusal, if there is one and no response has started."""
-        refused = self._visiting.refused
-        if refused is not None and not self._has_started:
+        """Send the rejection, if there is one and no response has started."""
+        rejection = self._visiting.refused
+        if rejection is not None and not self._has_started:
             self._has_started = self._has_refused = True
-            await _send(self._send, refused.status, str(refused))
+            await _send(self._send, rejection.status, str(rejection))
 
 
 async def _run(call: Call) -> Answer:
-    """Run a function, an ordinary one in a thread."""
+    """Run a callback, in a thread if it is synchronous, and return the response."""
     error: BaseException | None = None
     with call, within(call.working):
         try:
@@ -135,7 +141,7 @@ def _call(call: Call) -> None:
 
 
 async def _read_ahead(receive: Receive) -> tuple[bytes, Receive]:
-    """Read the body until it exceeds `BODY_BYTES_MAX`; return it and a `receive` to replay it."""
+    """Read the body until it exceeds `MAX_BODY_BYTES`; return it and a `receive` to replay it."""
     messages: deque[Message] = deque()
     body = bytearray()
     while len(body) <= BODY_BYTES_MAX:

@@ -31,7 +31,7 @@ CREATE TABLE IF NOT EXISTS syncpoint_lra (
 );
 CREATE INDEX IF NOT EXISTS syncpoint_lra_ended ON syncpoint_lra (changed_at) WHERE state <> 'open'
 """
-"""The table that a barrier needs, for your migrations. Rows go 30 days after their action."""
+"""DDL of the barrier table, for your migrations. Rows are deleted 30 days after their action."""
 
 _INSERT = """\
 INSERT INTO syncpoint_lra (participant, action, state) VALUES (%s, %s, %s)
@@ -54,9 +54,9 @@ _STATES = {"complete": "completed", "compensate": "compensated"}
 
 
 class HasHappened(BaseException):
-    """Leaves a function whose work was done by an earlier call.
+    """Exits a callback whose work an earlier call has already committed.
 
-    It is no `Exception`, so that the function does not take it for one.
+    It derives from `BaseException`, so that the callback's `except Exception` does not catch it.
     """
 
 
@@ -73,8 +73,8 @@ class Barrier:
     """Context manager returned by `barrier`."""
 
     def __init__(self, connection: Any, key: str | None = None) -> None:
-        found = working()
-        if found is None or found.participant is None:
+        context = working()
+        if context is None or context.participant is None:
             raise ConfigurationError(
                 "barrier() belongs to a long running action: call it in an endpoint with "
                 "@PARTICIPANT.action, or in a function that completes or compensates"
@@ -83,15 +83,15 @@ class Barrier:
             raise ConfigurationError(
                 f"barrier() takes a connection of psycopg, not {type(connection).__name__}"
             )
-        if key is not None and (found.task != "work" or not isinstance(key, str) or not key):
+        if key is not None and (context.task != "work" or not isinstance(key, str) or not key):
             raise ConfigurationError(
                 f"the key of barrier() is {key!r:.80}: give a non-empty string, and only for "
                 "work; a callback runs once per action"
             )
         self._connection = connection
         self._key = key
-        self._task = found.task
-        self._row = (found.participant.name, found.action.id.partition("?")[0])
+        self._task = context.task
+        self._row = (context.participant.name, context.action.id.partition("?")[0])
         self._visit = visit.get()
         self._number: int | None = None
         self._keeps_block = True
@@ -223,18 +223,18 @@ class Barrier:
         return is_new
 
     def _check_numbering(
-        self, visiting: Visit, number: int, *, is_new: bool
+        self, request: Visit, number: int, *, is_new: bool
     ) -> Generator[_Statement, str | None, None]:
-        """Refuse a block without a marker if another copy of the request numbered it differently.
+        """Reject a block without a marker if another copy of the request numbered it differently.
 
         The block after a rollback may be a retry or other work, so from there on the numbers of
         two copies need not match. Only the first copy that records a rollback may add work.
         """
         name, action = self._row
-        prefix, owner = f"{action}#{visiting.fingerprint}", f"done:{visiting.id}"
+        prefix, owner = f"{action}#{request.fingerprint}", f"done:{request.id}"
         irregular = (name, f"{prefix}:irregular")
         # The rollback of an enclosing transaction shows only as a missing marker.
-        if visiting.has_rolled_back or (
+        if request.has_rolled_back or (
             number and not (yield _READ, (name, f"{prefix}:{number - 1}"))
         ):
             yield _INSERT, (*irregular, owner)
@@ -267,10 +267,10 @@ class Barrier:
             self._visit.release_block(self._number)
             self._number = None
 
-    def _refuse(self, refused: ActionRefused) -> ActionRefused:
+    def _refuse(self, error: ActionRefused) -> ActionRefused:
         if self._visit is not None:
-            self._visit.refused = refused
-        return refused
+            self._visit.refused = error
+        return error
 
 
 def _discard(kind: type[BaseException] | None, *details: object) -> None:

@@ -1,4 +1,4 @@
-"""Answers the coordinator for the functions of participants."""
+"""Verify the coordinator's callbacks and route them to the participants' functions."""
 
 from __future__ import annotations
 
@@ -26,23 +26,25 @@ _FAILED = {"complete": "FailedToComplete", "compensate": "FailedToCompensate"}
 
 
 class NeverPossible(Exception):
-    """Raised by a function that completes or compensates: this can never be done.
+    """Raise this in a `complete` or `compensate` callback that can never succeed.
 
-    The coordinator asks no more, and a person has to mend what is left.
+    The coordinator stops retrying, and an operator must repair the data.
     """
 
 
 class Callbacks:
-    """The functions of some participants, by the ends of their paths."""
+    """Maps callback paths to participants, and tracks the callbacks that are running."""
 
     def __init__(self, participants: Iterable[Participant]) -> None:
         self._participants: dict[str, Participant] = {}
-        for each in participants:
-            if not isinstance(each, Participant):
-                raise ConfigurationError(f"participants has {each!r:.80}: give Participant objects")
-            if each.name in self._participants:
-                raise ConfigurationError(f"two participants are called {each.name}")
-            self._participants[each.name] = each
+        for participant in participants:
+            if not isinstance(participant, Participant):
+                raise ConfigurationError(
+                    f"participants has {participant!r:.80}: give Participant objects"
+                )
+            if participant.name in self._participants:
+                raise ConfigurationError(f"two participants are named {participant.name}")
+            self._participants[participant.name] = participant
         self._running: set[tuple[str, str, str]] = set()
 
     def find(self, path: str) -> tuple[Participant, str] | None:
@@ -71,7 +73,10 @@ class Callbacks:
         function = participant.functions.get(task)
         id = headers.get((ENDED if task == "after" else CONTEXT).lower(), "")
         if function is None or not id:
-            return 404, f"{participant.name} has nothing to {task}, or the header with the id lacks"
+            return (
+                404,
+                f"{participant.name} has no callback `{task}`, or the action header is missing",
+            )
         client = participant._client
         yield from client.check_origin(id)
         status = yield from client.status(id)
@@ -95,7 +100,7 @@ class Callbacks:
             id, parent = issued.id, "" if issued.is_top_level else _choose_parent(issued.id, parent)
         key = (participant.name, task, id.partition("?")[0])
         if key in self._running:
-            return 202, ""  # it is at work, and will say more when it is asked again
+            return 202, ""  # already running; the coordinator will ask again
         action = Action(id, parent, status if task == "after" else "")
         return Call(self._running, key, function, Working(action, participant, task))
 
@@ -123,27 +128,27 @@ def _is_settled(client: Client, action: str, status: str) -> Steps[bool]:
     return True
 
 
-def refuse_unverified(refused: ActionRefused) -> Answer:
+def refuse_unverified(error: ActionRefused) -> Answer:
     """Return the response to a callback that could not be verified.
 
     It is never 410, which would tell the coordinator that the callback is done.
     """
-    status = 503 if refused.status == 410 else refused.status
-    return status, f"the callback could not be verified: {refused}"
+    status = 503 if error.status == 410 else error.status
+    return status, f"the callback could not be verified: {error}"
 
 
 class Call:
-    """One call of a function; the second one at the same time is told to ask again."""
+    """One invocation of a callback. While it is entered, duplicate requests get a 202 response."""
 
     def __init__(
         self,
         running: set[tuple[str, str, str]],
         key: tuple[str, str, str],
         function: Callable[[Action], Any],
-        working: Working,
+        context: Working,
     ) -> None:
         self.function = function
-        self.working = working
+        self.working = context
         self._running = running
         self._key = key
 
@@ -151,11 +156,11 @@ class Call:
         self._running.add(self._key)
         return self
 
-    def __exit__(self, *raised: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._running.discard(self._key)
 
     def answer(self, error: BaseException | None) -> Answer:
-        """What the coordinator hears, if the function raised this or nothing."""
+        """Return the response for the coordinator, given the callback's exception or None."""
         task = self.working.task
         if error is None or isinstance(error, HasHappened):
             return 200, _DONE[task]
@@ -174,4 +179,4 @@ class Call:
             raised_at(error),
             **fields,
         )
-        return 500, "it is to be asked again"
+        return 500, "the callback failed; retry it"

@@ -1,6 +1,6 @@
 """Requests from a service to its LRA coordinators.
 
-Generators yield the requests and receive the responses, so that coroutines and ordinary functions
+Generators yield the requests and receive the responses, so that asynchronous and synchronous code
 share one implementation.
 """
 
@@ -21,7 +21,7 @@ from syncpoint.participants.lra.pool import get_pool, get_tls_context
 from syncpoint.participants.lra.wire import RECOVERY, ActionStatus, Links
 
 PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
-"""Between two attempts: another daemon may go on for a dead one."""
+"""Seconds between attempts, during which another daemon may take over from a dead one."""
 
 STATUSES = {
     "close": (ActionStatus.CLOSING, ActionStatus.CLOSED, ActionStatus.FAILED_TO_CLOSE),
@@ -47,7 +47,7 @@ class Description(msgspec.Struct):
 class Client:
     """Client for the configured coordinators. It sends no request to any other URL.
 
-    The steps raise `ActionRefused` if the coordinator refuses or does not respond.
+    The steps raise `ActionRefused` if the coordinator rejects a request or does not respond.
     """
 
     def __init__(self, url: str, token: str, others: Mapping[str, str], ca: str) -> None:
@@ -60,17 +60,17 @@ class Client:
         self._tls = get_tls_context(ca, uses_tls=uses_tls)
 
     def begin(self, name: str, seconds: float, parent: Action | None) -> Steps[Action]:
-        """Begin an action, perhaps inside another one."""
+        """Start an action, nested in `parent` if one is given."""
         query = {"ClientID": name, "TimeLimit": str(int(seconds * 1000))}
         if parent is not None:
             query["ParentLRA"] = parent.id
         response = yield self._request("POST", self.url, "start", params=query)
         if response.status_code != 201:
-            raise _refusal(response, f"no action could begin at {self.url}")
+            raise _refusal(response, f"could not start an action at {self.url}")
         return Action(response.headers["location"], parent.id if parent else "")
 
     def check_origin(self, action: str) -> Steps[None]:
-        """Refuse an id that no configured coordinator issued.
+        """Reject an id that no configured coordinator issued.
 
         An id starts with the address that its initiator used, which may be another name of this
         service's coordinator. The coordinator must then confirm the id.
@@ -108,7 +108,7 @@ class Client:
             "PUT", *self._locate(action.id), params=query, headers={"Link": links.header}
         )
         if response.status_code == 404:
-            raise ActionRefused(410, f"{action.id} has ended, or never was")
+            raise ActionRefused(410, f"{action.id} has ended or does not exist")
         if response.status_code != 200:
             raise _refusal(response, f"{action.id} cannot be joined")
         # A daemon accepts several spellings of an id, but a compensation finds its work by one.
@@ -119,7 +119,7 @@ class Client:
         return Action(f"{issued['base']}/{issued['uid']}{nesting}", action.parent)
 
     def end(self, action: str, verb: str) -> Steps[str]:
-        """Close or cancel an action and return its status. Refuse if it ends the other way."""
+        """Close or cancel an action and return its status. Raise if it has the opposite outcome."""
         base, uid = self._locate(action)
         response = yield self._request("PUT", base, f"{uid}/{verb}")
         if response.status_code == 404:
@@ -161,7 +161,7 @@ class Client:
         return httpx.Request(method, f"{base}/{path}", params=params, headers=headers)
 
     async def run(self, steps: Steps[_T], pauses: Sequence[float] = PAUSES) -> _T:
-        """Send the requests of `steps` on the running event loop, retrying after each pause."""
+        """Send the requests of `steps` on the running event loop, retrying after each delay."""
         try:
             request = next(steps)
             while True:
@@ -171,7 +171,7 @@ class Client:
             return result
 
     def run_blocking(self, steps: Steps[_T], pauses: Sequence[float] = PAUSES) -> _T:
-        """Send the requests of `steps` in the calling thread, retrying after each pause."""
+        """Send the requests of `steps` in the calling thread, retrying after each delay."""
         try:
             request = next(steps)
             while True:
@@ -180,30 +180,30 @@ class Client:
             result: _T = end.value
             return result
 
-    async def _send(self, request: httpx.Request, pauses: Sequence[float]) -> httpx.Response:
+    async def _send(self, request: httpx.Request, delays: Sequence[float]) -> httpx.Response:
         client = await get_pool(self._tls).get_client()
-        for pause in (*pauses, None):
+        for delay in (*delays, None):
             try:
                 response = await client.send(request)
-                if pause is None or response.status_code not in _NOT_NOW:
+                if delay is None or response.status_code not in _NOT_NOW:
                     return response
             except httpx.HTTPError as error:
-                if pause is None or not _may_repeat(request, error):
+                if delay is None or not _may_repeat(request, error):
                     raise _silent(request, error) from error
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
         raise AssertionError
 
-    def _send_blocking(self, request: httpx.Request, pauses: Sequence[float]) -> httpx.Response:
+    def _send_blocking(self, request: httpx.Request, delays: Sequence[float]) -> httpx.Response:
         client = get_pool(self._tls).get_blocking_client()
-        for pause in (*pauses, None):
+        for delay in (*delays, None):
             try:
                 response = client.send(request)
-                if pause is None or response.status_code not in _NOT_NOW:
+                if delay is None or response.status_code not in _NOT_NOW:
                     return response
             except httpx.HTTPError as error:
-                if pause is None or not _may_repeat(request, error):
+                if delay is None or not _may_repeat(request, error):
                     raise _silent(request, error) from error
-            time.sleep(pause)
+            time.sleep(delay)
         raise AssertionError
 
 
@@ -246,14 +246,16 @@ def _may_repeat(request: httpx.Request, error: httpx.HTTPError) -> bool:
     return is_safe and not _is_untrusted(error)
 
 
-def _refusal(response: httpx.Response, what: str) -> ActionRefused:
+def _refusal(response: httpx.Response, summary: str) -> ActionRefused:
     status = response.status_code if response.status_code in (410, 412) else 503
     hint = ": give a token of its daemon" if response.status_code == 401 else ""
-    return ActionRefused(status, f"{what}: {response.status_code} {response.text:.300}{hint}")
+    return ActionRefused(status, f"{summary}: {response.status_code} {response.text:.300}{hint}")
 
 
 def _silent(request: httpx.Request, error: httpx.HTTPError) -> TransactionError:
     url = request.url.copy_with(query=None)
-    told = f"the coordinator does not answer {request.method} {url}: {type(error).__name__} {error}"
+    message = (
+        f"the coordinator did not respond to {request.method} {url}: {type(error).__name__} {error}"
+    )
     hint = ": for a private certificate authority, set `ca`" if _is_untrusted(error) else ""
-    return ActionRefused(503, told.strip() + hint)
+    return ActionRefused(503, message.strip() + hint)

@@ -1,4 +1,4 @@
-"""The long running action in which the calling task or thread works, and how calls carry it on."""
+"""The current task's or thread's long running action, and its propagation to HTTP requests."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ if TYPE_CHECKING:
 
 
 class Action(msgspec.Struct, frozen=True):
-    """A long running action, which may be nested in a `parent`; both are URLs.
+    """A long running action.
 
-    `status` is how it ended, for the function that is called `after` its end.
+    Attributes:
+        id: The action's URL.
+        parent: The URL of the enclosing action, or "" if it is not nested.
+        status: The final status in an `after` callback, otherwise "".
     """
 
     id: str
@@ -29,9 +32,13 @@ class Action(msgspec.Struct, frozen=True):
 
 
 class ActionRefused(TransactionError):
-    """An endpoint cannot run in the action that came with the request, or without one.
+    """The request's action, or its lack of one, does not allow the operation.
 
-    The middleware answers with `status`, and the text.
+    The middleware responds with `status` and the message.
+
+    Args:
+        status: The HTTP status code.
+        reason: The error message.
     """
 
     def __init__(self, status: int, reason: str) -> None:
@@ -40,11 +47,11 @@ class ActionRefused(TransactionError):
 
 
 class UnknownRepeat(ActionRefused):
-    """Refusal of work that may already have been done. The caller decides how the action ends."""
+    """Rejection of work that may already have been done. The caller decides how the action ends."""
 
 
 class Working(msgspec.Struct, frozen=True):
-    """What runs for an action: `task` is "work" in an endpoint, else the name of the callback."""
+    """The action that code runs in. `task` is "work" in an endpoint, else the callback's name."""
 
     action: Action
     participant: Participant | None = None
@@ -55,20 +62,24 @@ _working: ContextVar[Working | None] = ContextVar("syncpoint_lra", default=None)
 
 
 def current() -> Action | None:
-    """The action in which this code runs, if there is one."""
-    working = _working.get()
-    return None if working is None else working.action
+    """Return the current long running action.
+
+    Returns:
+        The action, or None outside of one.
+    """
+    context = _working.get()
+    return None if context is None else context.action
 
 
 def working() -> Working | None:
-    """The same, with the participant that works."""
+    """Return the current action together with its participant and task, or None."""
     return _working.get()
 
 
 @contextmanager
-def within(found: Working | None) -> Iterator[None]:
-    """Run the block in an action, or without one."""
-    token = _working.set(found)
+def within(context: Working | None) -> Iterator[None]:
+    """Run the block in the given action context, or outside any action if it is None."""
+    token = _working.set(context)
     try:
         yield
     finally:
@@ -76,53 +87,78 @@ def within(found: Working | None) -> Iterator[None]:
 
 
 def headers() -> dict[str, str]:
-    """The header that carries the running action on, for clients other than httpx."""
+    """Return the header that propagates the current action, for clients other than httpx.
+
+    Returns:
+        The `Long-Running-Action` header, or an empty dictionary outside an action.
+    """
     action = current()
     return {} if action is None else {CONTEXT: action.id}
 
 
 class Transport(httpx.AsyncBaseTransport):
-    """`httpx.AsyncClient(transport=lra.Transport())`: its calls carry the running action on.
+    """Transport for `httpx.AsyncClient` that propagates the current action to each request.
 
-    `inner` is what sends, by default httpx's own transport.
+    Use it as `httpx.AsyncClient(transport=lra.Transport())`.
+
+    Args:
+        inner: The transport that sends the requests. Defaults to httpx's own.
     """
 
     def __init__(self, inner: httpx.AsyncBaseTransport | None = None) -> None:
         self._inner = inner or httpx.AsyncHTTPTransport()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send the request with the header."""
+        """Send a request with the current action's header.
+
+        Args:
+            request: The request. An action header that it already has is kept.
+
+        Returns:
+            The inner transport's response.
+        """
         with _carrying(request):
             return await self._inner.handle_async_request(request)
 
     async def aclose(self) -> None:
-        """Close what sends."""
+        """Close the inner transport."""
         await self._inner.aclose()
 
 
 class BlockingTransport(httpx.BaseTransport):
-    """The same for `httpx.Client`."""
+    """Transport for `httpx.Client` that propagates the current action to each request.
+
+    Args:
+        inner: The transport that sends the requests. Defaults to httpx's own.
+    """
 
     def __init__(self, inner: httpx.BaseTransport | None = None) -> None:
         self._inner = inner or httpx.HTTPTransport()
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Send the request with the header."""
+        """Send a request with the current action's header.
+
+        Args:
+            request: The request. An action header that it already has is kept.
+
+        Returns:
+            The inner transport's response.
+        """
         with _carrying(request):
             return self._inner.handle_request(request)
 
     def close(self) -> None:
-        """Close what sends."""
+        """Close the inner transport."""
         self._inner.close()
 
 
 @contextmanager
 def _carrying(request: httpx.Request) -> Iterator[None]:
-    """For this request alone: one that follows a redirection is made from its headers."""
-    carried = {} if CONTEXT in request.headers else headers()
-    request.headers.update(carried)
+    """Add the action header temporarily, because httpx copies a request's headers to redirects."""
+    added = {} if CONTEXT in request.headers else headers()
+    request.headers.update(added)
     try:
         yield
     finally:
-        for name in carried:
+        for name in added:
             del request.headers[name]

@@ -1,4 +1,4 @@
-"""`Participant`: what a service author holds, to run endpoints in long running actions."""
+"""`Participant`, which runs a service's endpoints in long running actions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Propagation = Literal[
 ]
 _background: set[asyncio.Task[None]] = set()
 CALLBACKS = "/.lra"
-"""Below this path a service is called back."""
+"""Path prefix of a service's callback URLs."""
 
 
 class How(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class How(msgspec.Struct, frozen=True):
 
 
 class Entered(msgspec.Struct, frozen=True):
-    """What an endpoint runs in, and whether it ends that when it returns."""
+    """The action that an endpoint runs in, and whether the endpoint closes it on return."""
 
     action: Action | None
     ends: bool = False
@@ -85,7 +85,7 @@ class Participant:
     ) -> None:
         if not name or not name.replace("-", "").replace("_", "").isalnum():
             raise ConfigurationError(
-                f"a participant is called {name!r}: use letters, digits, - and _, as in 'orders'"
+                f"invalid participant name {name!r}: use letters, digits, - and _, as in 'orders'"
             )
         if not url.startswith(("http://", "https://")):
             raise ConfigurationError(
@@ -98,7 +98,7 @@ class Participant:
             )
         self.name = name
         self.functions: dict[str, Callable[[Action], Any]] = {}
-        """What is called back, by the relation of its link."""
+        """The registered callbacks, by link relation."""
         self._url = f"{url.rstrip('/')}{CALLBACKS}/{name}"
         self._path_prefix = unquote(urlsplit(url).path).rstrip("/")
         self._client = Client(coordinator, token, other_coordinators or {}, os.fspath(ca or ""))
@@ -108,30 +108,57 @@ class Participant:
 
     @property
     def links(self) -> Links:
-        """Where this part is called back."""
+        """The URLs of the registered callbacks."""
         return Links(**{name: f"{self._url}/{name}" for name in self.functions})
 
-    # What the coordinator calls.
+    # Callbacks.
 
     def complete(self, function: F) -> F:
-        """Mark the function that is called when an action has closed: its work stands."""
+        """Register the callback that runs when an action closes successfully.
+
+        Args:
+            function: Receives the `Action`. It may be called more than once; see `barrier`.
+
+        Returns:
+            `function`, unchanged.
+
+        Raises:
+            ConfigurationError: `function` is not callable.
+        """
         return self._call_back("complete", function)
 
     def compensate(self, function: F) -> F:
-        """Mark the function that undoes the work of an action, which was cancelled.
+        """Register the callback that undoes the work of a cancelled action.
 
-        It gets the `Action`, and may be called more than once: see `barrier`. What it raises is
-        tried again later.
+        Args:
+            function: Receives the `Action`. It may be called more than once; see `barrier`. If it
+                raises anything but `PermanentFailure`, it is retried later.
+
+        Returns:
+            `function`, unchanged.
+
+        Raises:
+            ConfigurationError: `function` is not callable.
         """
         return self._call_back("compensate", function)
 
     def after(self, function: F) -> F:
-        """Mark the function that hears how an action ended, by its `status`."""
+        """Register the callback that is notified of an action's final status.
+
+        Args:
+            function: Receives the `Action`, with its `status` set.
+
+        Returns:
+            `function`, unchanged.
+
+        Raises:
+            ConfigurationError: `function` is not callable.
+        """
         return self._call_back("after", function)
 
     def _call_back(self, name: str, function: F) -> F:
         if not callable(function):
-            raise ConfigurationError(f"@{self.name}.{name} marks a function, without arguments")
+            raise ConfigurationError(f"@{self.name}.{name} decorates a function, without arguments")
         self.functions[name] = function
         return function
 
@@ -162,41 +189,59 @@ class Participant:
         end: bool | None = None,
         cancel: bool = True,
     ) -> Any:
-        """Run an endpoint, or any function, in an action in which this part takes part.
+        """Decorate an endpoint, or any function, to run in an action that this participant joins.
 
-        It joins the action that came with the request, or begins one; `propagation` says otherwise,
-        with the words of MicroProfile LRA. An action that is not closed within `timeout` seconds is
-        cancelled; 0 is without limit. When the function returns, an action that it has begun is
-        closed; `end` True closes one that it has joined too, and False none. When it raises, or
-        answers with a status from 400 on, the action is cancelled, unless `cancel` is False.
+        Args:
+            function: The function, when the decorator is used without arguments.
+            propagation: The MicroProfile LRA type. The default joins the request's action, or
+                starts one if there is none.
+            timeout: Seconds after which the action is cancelled unless it has closed; 0 for no
+                limit.
+            end: Whether to close the action when the function returns. By default, only an action
+                that this call started is closed.
+            cancel: Whether to cancel the action if the function raises or responds with a status of
+                400 or higher.
 
-        Raises `ActionRefused`, which the middleware answers, and `ConfigurationError` for options
-        that cannot work.
+        Returns:
+            The wrapped function, or a decorator if `function` is omitted.
+
+        Raises:
+            ConfigurationError: An option is invalid.
+            ActionRefused: Raised by the wrapped function if it cannot enter or end the action. The
+                middleware turns it into a response.
         """
         if propagation not in get_args(Propagation):
-            words = ", ".join(get_args(Propagation))
-            raise ConfigurationError(f"propagation is {propagation!r}: use one of {words}")
+            choices = ", ".join(get_args(Propagation))
+            raise ConfigurationError(f"propagation is {propagation!r}: use one of {choices}")
         if not isinstance(timeout, int | float) or timeout < 0:
             raise ConfigurationError(f"timeout is {timeout!r}: give seconds, or 0 for no limit")
-        how = How(propagation, timeout, end, cancel)
-        return self._decorate(function, how) if function else lambda f: self._decorate(f, how)
+        action_options = How(propagation, timeout, end, cancel)
+        return (
+            self._decorate(function, action_options)
+            if function
+            else lambda f: self._decorate(f, action_options)
+        )
 
-    def _decorate(self, function: Callable[..., Any], how: How) -> Callable[..., Any]:
+    def _decorate(self, function: Callable[..., Any], action_options: How) -> Callable[..., Any]:
         if inspect.iscoroutinefunction(function):
 
             @wraps(function)
             async def run(*args: Any, **options: Any) -> Any:
-                entered = await self._client.run(_refusing(self._enter(how)))
+                entered = await self._client.run(_refusing(self._enter(action_options)))
                 with within(self._working(entered)):
                     try:
                         result = await function(*args, **options)
                     except Exception as error:
-                        await self._client.run(self._give_up(entered, how, error))
+                        await self._client.run(self._give_up(entered, action_options, error))
                         raise
-                    except asyncio.CancelledError as error:  # there is no time left to wait here
-                        run_in_background(self._client, self._give_up(entered, how, error))
+                    except asyncio.CancelledError as error:  # a cancelled task cannot wait here
+                        run_in_background(
+                            self._client, self._give_up(entered, action_options, error)
+                        )
                         raise
-                leaving = self._return(entered, how, function, result, (*args, *options.values()))
+                leaving = self._return(
+                    entered, action_options, function, result, (*args, *options.values())
+                )
                 await self._client.run(_refusing(leaving))
                 return result
 
@@ -204,14 +249,16 @@ class Participant:
 
         @wraps(function)
         def run_blocking(*args: Any, **options: Any) -> Any:
-            entered = self._client.run_blocking(_refusing(self._enter(how)))
+            entered = self._client.run_blocking(_refusing(self._enter(action_options)))
             with within(self._working(entered)):
                 try:
                     result = function(*args, **options)
                 except Exception as error:
-                    self._client.run_blocking(self._give_up(entered, how, error))
+                    self._client.run_blocking(self._give_up(entered, action_options, error))
                     raise
-            leaving = self._return(entered, how, function, result, (*args, *options.values()))
+            leaving = self._return(
+                entered, action_options, function, result, (*args, *options.values())
+            )
             self._client.run_blocking(_refusing(leaving))
             return result
 
@@ -220,37 +267,47 @@ class Participant:
     def _working(self, entered: Entered) -> Working | None:
         return None if entered.action is None else Working(entered.action, self)
 
-    def _enter(self, how: How) -> Steps[Entered]:
-        """Begin or join what the endpoint is to run in."""
-        incoming, wanted = current(), how.propagation
-        if wanted == "mandatory" and incoming is None:
-            raise ActionRefused(412, "this belongs to a long running action, and none came with it")
-        if wanted == "never" and incoming is not None:
-            raise ActionRefused(412, f"this runs in no long running action, and {incoming.id} came")
-        if wanted in ("never", "not_supported") or (wanted == "supports" and incoming is None):
+    def _enter(self, action_options: How) -> Steps[Entered]:
+        """Start or join the endpoint's action, as its propagation requires."""
+        incoming, propagation = current(), action_options.propagation
+        if propagation == "mandatory" and incoming is None:
+            raise ActionRefused(
+                412, "this endpoint requires a long running action, but the request has none"
+            )
+        if propagation == "never" and incoming is not None:
+            raise ActionRefused(
+                412,
+                (
+                    "this endpoint must not run in a long running action, but the request has "
+                    f"{incoming.id}"
+                ),
+            )
+        if propagation in ("never", "not_supported") or (
+            propagation == "supports" and incoming is None
+        ):
             return Entered(None)
-        begins = incoming is None or wanted in ("requires_new", "nested")
-        if incoming is not None and wanted != "requires_new":
+        begins = incoming is None or propagation in ("requires_new", "nested")
+        if incoming is not None and propagation != "requires_new":
             yield from self._client.check_origin(incoming.id)
         action = incoming
         if begins:
-            outer = incoming if wanted == "nested" else None
-            action = yield from self._client.begin(self.name, how.timeout, outer)
+            outer = incoming if propagation == "nested" else None
+            action = yield from self._client.begin(self.name, action_options.timeout, outer)
         assert action is not None
         if self.functions:
             try:
-                seconds = 0 if begins else how.timeout
+                seconds = 0 if begins else action_options.timeout
                 action = yield from self._client.join(action, self.links, seconds)
             except ActionRefused:
                 if begins:
                     yield from self._client.end(action.id, "cancel")
                 raise
-        return Entered(action, begins if how.end is None else how.end)
+        return Entered(action, begins if action_options.end is None else action_options.end)
 
     def _return(
         self,
         entered: Entered,
-        how: How,
+        action_options: How,
         function: Callable[..., Any],
         result: object,
         arguments: tuple[object, ...],
@@ -259,48 +316,68 @@ class Participant:
 
         Only the middleware sees an endpoint's real status, which the framework may still change.
         """
-        has_failed, visiting = shows_error(result, arguments), visit.get()
+        has_failed, request = shows_error(result, arguments), visit.get()
         needs_status = not has_failed or isinstance(result, tuple)  # to FastAPI, a tuple is data
-        if needs_status and visiting and is_endpoint(function, arguments, visiting.request):
-            ending = self._client, lambda failed: self._leave(entered, how, has_failed=failed)
-            if visiting.defer(ending):
+        if needs_status and request and is_endpoint(function, arguments, request.request):
+            deferred = (
+                self._client,
+                lambda failed: self._leave(entered, action_options, has_failed=failed),
+            )
+            if request.defer(deferred):
                 return
-            has_failed = bool(visiting.has_failed)
-        yield from self._leave(entered, how, has_failed=has_failed)
+            has_failed = bool(request.has_failed)
+        yield from self._leave(entered, action_options, has_failed=has_failed)
 
-    def _leave(self, entered: Entered, how: How, *, has_failed: bool) -> Steps[None]:
-        """End it as the endpoint came out. What has ended already cannot be cancelled."""
+    def _leave(self, entered: Entered, action_options: How, *, has_failed: bool) -> Steps[None]:
+        """Close or cancel the action after the endpoint. Cancelling an ended action is ignored."""
         if entered.action is None:
             return
-        if has_failed and how.cancel:
+        if has_failed and action_options.cancel:
             try:
                 yield from self._client.end(entered.action.id, "cancel")
-            except ActionRefused as refused:
-                if refused.status not in (410, 412):
+            except ActionRefused as rejection:
+                if rejection.status not in (410, 412):
                     raise
         elif entered.ends:
             yield from self._client.end(entered.action.id, "close")
 
-    def _give_up(self, entered: Entered, how: How, error: BaseException) -> Steps[None]:
-        """Cancel it after an exception, which stays the one that is raised."""
+    def _give_up(self, entered: Entered, action_options: How, error: BaseException) -> Steps[None]:
+        """Cancel the action after an exception. A failure to cancel becomes a note on `error`."""
         if isinstance(error, UnknownRepeat) and not entered.ends:
             return
         try:
-            yield from self._leave(entered, how, has_failed=True)
-        except ActionRefused as refused:
-            error.add_note(f"the long running action could not be cancelled: {refused}")
+            yield from self._leave(entered, action_options, has_failed=True)
+        except ActionRefused as rejection:
+            error.add_note(f"the long running action could not be cancelled: {rejection}")
 
-    # By hand: in scripts, and in steps of sagas.
+    # Manual control, for scripts and saga steps.
 
     async def begin(self, *, timeout: float = 0) -> Action:
-        """Begin an action and take part in it; `close` or `cancel` ends it, in any process."""
-        how = How("requires_new", timeout, False, True)
-        entered = await self._client.run(self._enter(how))
+        """Start an action and join it. Any process can end it with `close` or `cancel`.
+
+        Args:
+            timeout: Seconds after which the action is cancelled unless it has closed; 0 for no
+                limit.
+
+        Returns:
+            The new action.
+
+        Raises:
+            ActionRefused: The coordinator rejects the request or does not respond.
+        """
+        action_options = How("requires_new", timeout, False, True)
+        entered = await self._client.run(self._enter(action_options))
         assert entered.action is not None
         return entered.action
 
     async def close(self, action: str) -> str:
-        """Close an action by its id and return its status. Repeating the call changes nothing.
+        """Close an action. Repeating the call changes nothing.
+
+        Args:
+            action: The action's id.
+
+        Returns:
+            The action's status.
 
         Raises:
             ActionRefused: The action is cancelling, cancelled or unknown, or the coordinator does
@@ -309,28 +386,56 @@ class Participant:
         return await self._client.run(self._client.end(action, "close"))
 
     async def cancel(self, action: str) -> str:
-        """Cancel an action by its id, so that all participants undo their work."""
+        """Cancel an action, so that all participants undo their work.
+
+        Args:
+            action: The action's id.
+
+        Returns:
+            The action's status.
+
+        Raises:
+            ActionRefused: The action can no longer be cancelled or is unknown, or the coordinator
+                does not respond.
+        """
         return await self._client.run(self._client.end(action, "cancel"))
 
     async def status(self, action: str) -> str:
-        """The status of an action, such as `Active` or `Closed`."""
+        """Fetch the status of an action.
+
+        Args:
+            action: The action's id.
+
+        Returns:
+            The status, such as `Active` or `Closed`.
+
+        Raises:
+            ActionRefused: The action is unknown, or the coordinator does not respond.
+        """
         return await self._client.run(self._client.status(action))
 
     @asynccontextmanager
     async def within(self, action: Action) -> AsyncIterator[Action]:
-        """Run the block in an action that was begun by hand: calls carry it on."""
+        """Run the block in an existing action, which outgoing requests then propagate.
+
+        Args:
+            action: An action returned by `begin`.
+
+        Yields:
+            The same action.
+        """
         with within(Working(action, self)):
             yield action
 
 
 def _refusing(steps: Steps[R]) -> Generator[httpx.Request, httpx.Response, R]:
-    """The same steps; the middleware hears of a refusal, whatever the framework makes of it."""
+    """Run `steps`, saving a rejection for the middleware in case the framework swallows it."""
     try:
         return (yield from steps)
-    except ActionRefused as refused:
-        visiting = visit.get()
-        if visiting is not None:
-            visiting.refused = refused
+    except ActionRefused as rejection:
+        request = visit.get()
+        if request is not None:
+            request.refused = rejection
         raise
 
 

@@ -28,7 +28,7 @@ def fingerprint_request(method: str, target: str, headers: Mapping[str, str], bo
         method: The HTTP method.
         target: The path and query string.
         headers: The headers, with lowercase names.
-        body: The whole body, or more than `BODY_BYTES_MAX` bytes of it.
+        body: The whole body, or more than `MAX_BODY_BYTES` bytes of it.
     """
     key = headers.get("idempotency-key", "")
     if not key and len(body) > BODY_BYTES_MAX:
@@ -44,7 +44,7 @@ class Visit:
     Attributes:
         request: The ASGI scope or WSGI environment.
         fingerprint: The result of `fingerprint_request`, or "".
-        refused: The refusal to send instead of the application's response.
+        rejection: The error to send instead of the application's response.
         has_failed: Whether the response is an error; None until its status is known.
         has_rolled_back: Whether a numbered barrier block has failed.
         id: A random value that distinguishes this request from its repeats.
@@ -62,11 +62,11 @@ class Visit:
         self._blocks: set[int] = set()
         self._next_block = 0
 
-    def defer(self, ending: Ending) -> bool:
+    def defer(self, deferred: Ending) -> bool:
         """End an action once the response status is known; return False if it is known already."""
         with self._lock:
             if self.has_failed is None:
-                self._endings.append(ending)
+                self._endings.append(deferred)
             return self.has_failed is None
 
     def record_status(self, status: int) -> list[tuple[Client, Steps[None]]]:

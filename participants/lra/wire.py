@@ -1,7 +1,4 @@
-"""What coordinators and participants of long running actions (LRA) say to each other by HTTP.
-
-Headers, statuses and links, as MicroProfile LRA 2.0 has them. Nothing here connects.
-"""
+"""Headers, statuses and links of the MicroProfile LRA 2.0 HTTP protocol. No I/O."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ class ActionStatus(StrEnum):
 
 
 class ParticipantStatus(StrEnum):
-    """The state of one participant in it."""
+    """The state of one participant in an action."""
 
     ACTIVE = "Active"
     COMPLETING = "Completing"
@@ -45,7 +42,7 @@ class ParticipantStatus(StrEnum):
 
 
 class Links(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Where a participant is called back; each is a URL, or empty for what it does not want."""
+    """A participant's callback URLs; an empty string means that it has no such callback."""
 
     complete: str = ""
     compensate: str = ""
@@ -56,13 +53,13 @@ class Links(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """Those that a coordinator calls."""
-        found = (self.complete, self.compensate, self.status, self.forget, self.after)
-        return tuple(url for url in found if url)
+        """The URLs that a coordinator may call."""
+        candidates = (self.complete, self.compensate, self.status, self.forget, self.after)
+        return tuple(url for url in candidates if url)
 
     @property
     def header(self) -> str:
-        """As the value of the header `Link`."""
+        """The value of the `Link` header."""
         return ",".join(
             f'<{getattr(self, name)}>; rel="{name}"; title="{name} URI"; type="text/plain"'
             for name in self.__struct_fields__
@@ -86,30 +83,31 @@ def encode_query(url: str) -> str:
 
 
 def read_links(text: str) -> Links:
-    """The links of a header or a body, in any order, or those that a bare URL stands for.
+    """Parse the links in a header or body, in any order, or expand a bare participant URL.
 
-    Raises `ValueError` saying what is wrong.
+    Raises:
+        ValueError: The text is neither a list of links nor a URL.
     """
     text = text.strip()
     if _URL.fullmatch(text):
         return _of_participant(text)
-    found: dict[str, str] = {}
-    place = 0
-    while place < len(text):
-        link = _LINK.match(text, place)
+    urls: dict[str, str] = {}
+    position = 0
+    while position < len(text):
+        link = _LINK.match(text, position)
         if link is None:
             raise ValueError(
-                f"{text[place : place + 80]!r} is no link: write "
-                '<http://host/path>; rel="compensate", or the URL of the participant alone'
+                f"{text[position : position + 80]!r} is not a link: write <http://host/path>; "
+                'rel="compensate", or the URL of the participant alone'
             )
         relation = _RELATION.search(link["parameters"])
         for name in (relation[1] or relation[2]).lower().split() if relation else ():
             if name == "participant":
-                found |= msgspec.structs.asdict(_of_participant(link["url"]))
+                urls |= msgspec.structs.asdict(_of_participant(link["url"]))
             elif name in Links.__struct_fields__:
-                found[name] = encode_query(link["url"].strip())
-        place = link.end()
-    return Links(**found)
+                urls[name] = encode_query(link["url"].strip())
+        position = link.end()
+    return Links(**urls)
 
 
 def _of_participant(url: str) -> Links:
@@ -118,7 +116,7 @@ def _of_participant(url: str) -> Links:
 
 
 def read_status(text: str) -> ParticipantStatus | None:
-    """What a participant says of itself, as plain text or as JSON; None for anything else."""
+    """Parse a participant's status from plain text or JSON; return None if it is not one."""
     try:
         return ParticipantStatus(text.strip().strip('"'))
     except ValueError:

@@ -1,4 +1,4 @@
-"""For Flask, Django and whatever else speaks WSGI (PEP 3333)."""
+"""LRA middleware for WSGI (PEP 3333) applications, such as Flask and Django."""
 
 from __future__ import annotations
 
@@ -22,9 +22,16 @@ Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class WSGILRAMiddleware:
-    """`app.wsgi_app = WSGILRAMiddleware(app.wsgi_app, participants=[orders])`.
+    """WSGI middleware that runs each request in its long running action and serves callbacks.
 
-    It does the same as `LRAMiddleware`, for ordinary functions in threads.
+    Install it with `app.wsgi_app = WSGILRAMiddleware(app.wsgi_app, participants=[orders])`.
+
+    Args:
+        app: The application to wrap.
+        participants: The participants whose callbacks to serve.
+
+    Raises:
+        ConfigurationError: Two participants have the same name, or one is not a `Participant`.
     """
 
     def __init__(self, app: Application, *, participants: Iterable[Participant] = ()) -> None:
@@ -39,41 +46,41 @@ class WSGILRAMiddleware:
         }
         path = environ.get("PATH_INFO", "").encode("latin-1").decode("utf-8", "replace")
         method = environ["REQUEST_METHOD"]
-        found = self._callbacks.find(path)
-        if found is not None and method == "PUT":
-            return _answer(start_response, *self._call_back(*found, headers, _read_ahead(environ)))
-        working, fingerprint = None, ""
+        route = self._callbacks.find(path)
+        if route is not None and method == "PUT":
+            return _answer(start_response, *self._call_back(*route, headers, _read_ahead(environ)))
+        action_context, fingerprint = None, ""
         if id := headers.get(CONTEXT.lower(), ""):
-            working = Working(Action(id, headers.get(PARENT.lower(), "")))
+            action_context = Working(Action(id, headers.get(PARENT.lower(), "")))
             target = f"{environ.get('SCRIPT_NAME', '')}{path}?{environ.get('QUERY_STRING', '')}"
             fingerprint = fingerprint_request(method, target, headers, _read_ahead(environ))
-        visiting = Visit(environ, fingerprint)
-        token = visit.set(visiting)
+        request = Visit(environ, fingerprint)
+        token = visit.set(request)
 
         def start(status: str, *rest: Any, **options: Any) -> Callable[[bytes], None]:
-            _end_actions(visiting, int(status.split()[0]))
-            if visiting.refused is not None:
+            _end_actions(request, int(status.split()[0]))
+            if request.refused is not None:
                 return lambda part: None
             write: Callable[[bytes], None] = start_response(status, *rest, **options)
             return write
 
         try:
-            with within(working):
-                answer = self._app(environ, start)
+            with within(action_context):
+                response = self._app(environ, start)
         except BaseException as error:
-            refused = visiting.refused
-            _end_actions(visiting, 500)
-            if refused is None or not isinstance(error, Exception):
+            rejection = request.refused
+            _end_actions(request, 500)
+            if rejection is None or not isinstance(error, Exception):
                 raise
-            return _answer(start_response, refused.status, str(refused))
+            return _answer(start_response, rejection.status, str(rejection))
         finally:
             visit.reset(token)
-        _end_actions(visiting, 200)  # if the response starts lazily, the endpoint's result decides
-        if visiting.refused is None:
-            return answer
-        if hasattr(answer, "close"):
-            answer.close()
-        return _answer(start_response, visiting.refused.status, str(visiting.refused))
+        _end_actions(request, 200)  # if the response starts lazily, the endpoint's result decides
+        if request.refused is None:
+            return response
+        if hasattr(response, "close"):
+            response.close()
+        return _answer(start_response, request.refused.status, str(request.refused))
 
     def _call_back(
         self, participant: Participant, task: str, headers: dict[str, str], body: bytes
@@ -81,22 +88,22 @@ class WSGILRAMiddleware:
         steps = self._callbacks.verify(participant, task, headers, body.decode("latin-1"))
         try:
             call = participant._client.run_blocking(steps, pauses=())  # the coordinator retries
-        except ActionRefused as refused:
-            return refuse_unverified(refused)
+        except ActionRefused as rejection:
+            return refuse_unverified(rejection)
         return _run(call) if isinstance(call, Call) else call
 
 
-def _end_actions(visiting: Visit, status: int) -> None:
+def _end_actions(request: Visit, status: int) -> None:
     """Close or cancel the actions that wait for the response status."""
-    for client, steps in visiting.record_status(status):
+    for client, steps in request.record_status(status):
         try:
             client.run_blocking(steps)
-        except ActionRefused as refused:
-            visiting.refused = refused
+        except ActionRefused as rejection:
+            request.refused = rejection
 
 
 def _read_ahead(environ: dict[str, Any]) -> bytes:
-    """Read the body until it exceeds `BODY_BYTES_MAX`, and let the application read it again."""
+    """Read the body until it exceeds `MAX_BODY_BYTES`, and let the application read it again."""
     declared = str(environ.get("CONTENT_LENGTH", ""))
     if declared.isdecimal():
         length = int(declared)
@@ -105,8 +112,8 @@ def _read_ahead(environ: dict[str, Any]) -> bytes:
     else:
         return b""
     stream, body = environ["wsgi.input"], bytearray()
-    wanted = min(length, BODY_BYTES_MAX + 1)
-    while len(body) < wanted and (part := stream.read(wanted - len(body))):
+    limit = min(length, BODY_BYTES_MAX + 1)
+    while len(body) < limit and (part := stream.read(limit - len(body))):
         body += part
     environ["wsgi.input"] = io.BufferedReader(_Replay(bytes(body), stream, length - len(body)))
     return bytes(body)

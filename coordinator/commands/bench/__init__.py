@@ -1,10 +1,9 @@
-"""`syncpoint bench`: how fast transfers over two databases are, against loops written by hand.
+"""`syncpoint bench`: throughput and latency of Syncpoint against hand-written baselines.
 
-`run` measures part by part, each in interleaved rounds: `transfers` on two servers of its own,
-`log_alone`, `growth` with a log that has long been in use, and `kafka_part` with a broker.
-`workload` is the work, the same for every case; `handwritten`, `syncpoint`, `narayana` and
-`kafka_cases` are the cases, and `cases` says which of them run; `topic_check` reads what they sent.
-`counting` counts what was used, `results` takes the medians, `bars` and `tables` tell them.
+`runner` measures the parts in `transfers`, `log`, `sagas` and `kafka`, each in interleaved rounds.
+A case is one implementation of the shared `workload`, and `cases` selects which ones run. `usage`
+measures resource use, `stats` computes medians and ratios, and `report` prints them with the
+`targets`.
 """
 
 from __future__ import annotations

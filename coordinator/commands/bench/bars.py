@@ -1,4 +1,4 @@
-"""What the project promises of its speed, and whether this run has met it."""
+"""The project's performance targets, and whether a run meets them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from syncpoint.coordinator.commands.bench.saga_part import OLD, PLAIN, TRANSACTI
 
 
 class Bar(msgspec.Struct, frozen=True):
-    """One promise; `wanted` is for people."""
+    """One target and its measured value. `wanted` is the threshold, formatted for display."""
 
     name: str
     wanted: str
@@ -23,7 +23,7 @@ class Bar(msgspec.Struct, frozen=True):
 
 
 def bars(results: Sequence[Result]) -> list[Bar]:
-    """Those of which this run has measured something."""
+    """Evaluate the targets for which this run has results."""
     return [
         *_transfers(results),
         *_log(results),
@@ -37,61 +37,65 @@ def _transfers(results: Sequence[Result]) -> Iterator[Bar]:
     many, one = _find(results, SYNCPOINT, 32), _find(results, SYNCPOINT, 1)
     if many is not None:
         yield from _bar(
-            "rate to the best bounded loop, 32 clients", many.ratio_to_baseline, at_least=0.9
+            "throughput vs. best bounded baseline, 32 clients", many.ratio_to_baseline, at_least=0.9
         )
         yield from _bar(
-            "rate to the unbounded loop, 32 clients", many.ratio_to_unbounded, at_least=1.1
+            "throughput vs. unbounded baseline, 32 clients", many.ratio_to_unbounded, at_least=1.1
         )
     if one is not None:
-        yield from _bar("median time to the loop's, 1 client", one.p50_to_baseline, at_most=1.25)
+        yield from _bar("p50 vs. baseline, 1 client", one.p50_to_baseline, at_most=1.25)
         yield from _bar("log writes a transaction waits for, 1 client", one.log_writes, exactly=1.0)
 
 
 def _log(results: Sequence[Result]) -> Iterator[Bar]:
     crowded = _find(results, LOG, 64)
     if crowded is not None:
-        yield from _bar("fsyncs a decision, 64 proposers", crowded.fsyncs, at_most=0.05)
+        yield from _bar("fsyncs per decision, 64 proposers", crowded.fsyncs, at_most=0.05)
 
 
 def _growth(results: Sequence[Result]) -> Iterator[Bar]:
-    old = [each for each in results if each.case in (growth.KEPT, growth.FORGETTING)]
-    rates = [each.ratio_to_baseline for each in old if each.ratio_to_baseline is not None]
-    memory = [each.memory_more_mb for each in old if each.memory_more_mb is not None]
+    old = [result for result in results if result.case in (growth.KEPT, growth.FORGETTING)]
+    rates = [result.ratio_to_baseline for result in old if result.ratio_to_baseline is not None]
+    memory = [result.memory_more_mb for result in old if result.memory_more_mb is not None]
     if rates:
-        yield from _bar("rate with an old log to that with a new one", min(rates), at_least=0.95)
+        yield from _bar("throughput with an old log vs. a new one", min(rates), at_least=0.95)
     if memory:
-        yield from _bar("MB of memory more with an old log", max(memory), at_most=20)
+        yield from _bar("extra MB of memory with an old log", max(memory), at_most=20)
 
 
 def _sagas(results: Sequence[Result]) -> Iterator[Bar]:
     plain, one = _find(results, PLAIN, 32), _find(results, PLAIN, 1)
     transactional = _find(results, TRANSACTIONAL, 32)
     if plain is not None:
-        what = "rate of saga-plain to the journal by hand, 32 clients"
-        yield from _bar(what, plain.ratio_to_journal, at_least=0.5)
-        what = "rate of saga-plain to DBOS's steps, 32 clients"
-        yield from _bar(what, plain.ratio_to_baseline, at_least=15)
+        label = "throughput of saga-plain vs. hand-written journal, 32 clients"
+        yield from _bar(label, plain.ratio_to_journal, at_least=0.5)
+        label = "throughput of saga-plain vs. DBOS steps, 32 clients"
+        yield from _bar(label, plain.ratio_to_baseline, at_least=15)
     if one is not None:
-        what = "rate of saga-plain to DBOS's steps, 1 client"
-        yield from _bar(what, one.ratio_to_baseline, at_least=5)
+        label = "throughput of saga-plain vs. DBOS steps, 1 client"
+        yield from _bar(label, one.ratio_to_baseline, at_least=5)
     old = _find(results, OLD, 32)
     if old is not None:
-        yield from _bar("rate with 200,000 ended sagas", old.ratio_to_baseline, at_least=0.95)
+        yield from _bar(
+            "throughput with 200,000 finished sagas", old.ratio_to_baseline, at_least=0.95
+        )
     if transactional is not None:
-        what = "rate of saga-transactional to DBOS's datasources, 32 clients"
-        yield from _bar(what, transactional.ratio_to_baseline, at_least=15)
+        label = "throughput of saga-transactional vs. DBOS datasources, 32 clients"
+        yield from _bar(label, transactional.ratio_to_baseline, at_least=15)
 
 
 def _kafka(results: Sequence[Result]) -> Iterator[Bar]:
     for name in (PREPARED, LAST_RESOURCE):
         many = _find(results, name, 32)
         if many is not None:
-            what = f"rate of {name} to the loop by hand, 32 clients"
-            yield from _bar(what, many.ratio_to_baseline, at_least=0.6)
+            label = f"throughput of {name} vs. baseline, 32 clients"
+            yield from _bar(label, many.ratio_to_baseline, at_least=0.6)
 
 
 def _find(results: Sequence[Result], case: str, clients: int) -> Result | None:
-    return next((each for each in results if (each.case, each.clients) == (case, clients)), None)
+    return next(
+        (result for result in results if (result.case, result.clients) == (case, clients)), None
+    )
 
 
 def _bar(

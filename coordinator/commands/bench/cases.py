@@ -1,6 +1,7 @@
-"""Which cases there are, which of them run with how many clients, and which one is the baseline.
+"""The benchmark's cases, their selection by `--only` and `--clients`, and their baselines.
 
-A bound that bounds nothing is left out: with so few clients it is the loop without a bound.
+A case whose concurrency limit is not below the client count equals the unbounded one, and is
+skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 BOUNDS = (8, 16, 32)
 AT_ONCE = 8
-"""For the cases with one bound."""
+"""The concurrency limit of cases that are measured with only one."""
 
 UNBOUNDED = "by-hand-unbounded"
 SYNCPOINT = "syncpoint-sqlite"
@@ -43,12 +44,12 @@ CASES: dict[str, Callable[[], Case]] = {
 }
 
 TRANSFER_CASES = (*CASES, NARAYANA)
-"""With the one that is measured in Java."""
+"""All transfer cases, including the one that runs in Java."""
 
 ETCD_NODES = {"etcd-1": 1, "etcd-3": 3}
-"""Logs in etcd by the end of a case's name, and how many nodes keep each."""
+"""The number of etcd nodes, by suffix of the case name."""
 POSTGRESQL = "postgresql"
-"""The same for the log that stands in the first of the two databases' servers."""
+"""Suffix of the case whose log is on the first database server."""
 
 TRANSFERS, LOG, GROWTH, KAFKA = "transfers", "log", "growth", "kafka"
 PARTS = (TRANSFERS, LOG, PROCESSES, GROWTH, SAGAS, KAFKA)
@@ -60,7 +61,7 @@ KAFKA_CLIENTS_MAX = 32
 
 
 def parse_clients(text: str) -> list[int]:
-    """The numbers in `1,8,32`, without repeats; `ConfigurationError` for anything else."""
+    """Parse a list such as `1,8,32`, dropping duplicates, or raise `ConfigurationError`."""
     try:
         numbers = list(dict.fromkeys(int(part) for part in text.split(",")))
     except ValueError as error:
@@ -71,13 +72,19 @@ def parse_clients(text: str) -> list[int]:
 
 
 def parse_only(text: str | None, *, shared: bool = False) -> list[str]:
-    """The names of cases and parts in `by-hand-8,log`; or raises `ConfigurationError`.
+    """Parse a list of cases and parts such as `by-hand-8,log`, or raise `ConfigurationError`.
 
-    For None all parts, and for `shared` logs what they are to be compared with.
+    None selects all parts or, with a `shared` log, the cases that it is compared with.
     """
     if text is None:
-        beside = [UNBOUNDED, *(f"by-hand-{bound}" for bound in BOUNDS), SYNCPOINT, LOG, PROCESSES]
-        return beside if shared else list(PARTS)
+        comparison = [
+            UNBOUNDED,
+            *(f"by-hand-{bound}" for bound in BOUNDS),
+            SYNCPOINT,
+            LOG,
+            PROCESSES,
+        ]
+        return comparison if shared else list(PARTS)
     names = list(dict.fromkeys(part.strip() for part in text.split(",")))
     known = {*TRANSFER_CASES, *PARTS, *SAGA_CASES, *KAFKA_CASES}
     for name in names:
@@ -91,27 +98,27 @@ def parse_only(text: str | None, *, shared: bool = False) -> list[str]:
 
 
 def cases_for(clients: int, only: Collection[str]) -> list[str]:
-    """The cases to run with so many clients, in the order of `TRANSFER_CASES`.
+    """Return the transfer cases to run with `clients` clients, in the order of `TRANSFER_CASES`.
 
-    Whoever asks only for a loop whose bound bounds nothing gets the one without a bound instead.
+    A selected baseline whose limit would have no effect is replaced by the unbounded one.
     """
     named = set(TRANSFER_CASES) if TRANSFERS in only else set(only)
-    bounding = {
+    selected = {
         name for name in named.intersection(TRANSFER_CASES) if _BOUND.get(name, 0) < clients
     }
-    if any(name.startswith("by-hand") for name in named - bounding):
-        bounding.add(UNBOUNDED)
-    return [name for name in TRANSFER_CASES if name in bounding]
+    if any(name.startswith("by-hand") for name in named - selected):
+        selected.add(UNBOUNDED)
+    return [name for name in TRANSFER_CASES if name in selected]
 
 
 def kafka_cases_for(clients: int, only: Collection[str]) -> list[str]:
-    """The cases of the part kafka to run with so many clients; none with very many."""
+    """Return the Kafka cases to run with `clients` clients; none above `MAX_KAFKA_CLIENTS`."""
     if clients > KAFKA_CLIENTS_MAX:
         return []
     return [name for name in KAFKA_CASES if name in only or KAFKA in only]
 
 
 def baselines(clients: int) -> Sequence[str]:
-    """The loops by hand of which the best is the baseline: those with a bound, where it bounds."""
+    """Return the hand-written cases whose fastest is the baseline for `clients` clients."""
     bounded = [f"by-hand-{bound}" for bound in BOUNDS if bound < clients]
     return bounded if len(bounded) == len(BOUNDS) else [*bounded, UNBOUNDED]

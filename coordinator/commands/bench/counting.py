@@ -1,6 +1,6 @@
-"""What a measurement used: processor time, memory, log writes and fsyncs.
+"""Measure resource use: CPU time, memory, log writes and fsyncs.
 
-Processor time of the servers and memory are read from /proc, and None where there is none.
+Server CPU time and memory are read from /proc, and are None where it does not exist.
 """
 
 from __future__ import annotations
@@ -16,52 +16,51 @@ from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 
 FSYNCS_OF_CHECKPOINT = 3
-"""Of the write-ahead log before it is copied, of the file after that, and of the first header of
-the write-ahead log that begins anew."""
+"""One for the WAL before it is copied, one for the database file, one for the new WAL header."""
 
 _LAZY = ("finish", "swept", "raise_horizon", "forget", "remember")
 _PROC = Path("/proc")
 
 
 class LogUse(msgspec.Struct, frozen=True):
-    """What was asked of a log and done with its file, from one moment to another."""
+    """Counts of calls to a log and of writes to its file during an interval."""
 
     decisions: int
     writes: int
     """Write transactions, each with one fsync."""
     lazy_calls: int
-    """Finished marks and housekeeping, which no caller waits for, and how many have ended."""
+    """Started calls that no caller waits for: completion records and housekeeping."""
     lazy_ended: int
     checkpoints: int
 
-    def since(self, former: LogUse) -> LogUse:
-        """Between two moments; a lazy call counts if any part of it may fall between them."""
+    def since(self, earlier: LogUse) -> LogUse:
+        """Return the usage since `earlier`. A lazy call counts if it may overlap the interval."""
         return LogUse(
-            self.decisions - former.decisions,
-            self.writes - former.writes,
-            self.lazy_calls - former.lazy_ended,
-            self.lazy_ended - former.lazy_ended,
-            self.checkpoints - former.checkpoints,
+            self.decisions - earlier.decisions,
+            self.writes - earlier.writes,
+            self.lazy_calls - earlier.lazy_ended,
+            self.lazy_ended - earlier.lazy_ended,
+            self.checkpoints - earlier.checkpoints,
         )
 
     @property
     def decision_writes(self) -> int:
-        """Write transactions that callers waited for.
+        """The number of write transactions that callers waited for.
 
-        Exact where decisions are proposed one at a time. Where several share a write it is the most
-        there can have been, since a lazy call may have shared it too. A write that is neither a
-        decision's nor a lazy call's counts here, so that it cannot hide.
+        Exact if decisions are proposed one at a time. If several share a write, it is an upper
+        bound, since a lazy call may have shared it too. A write that belongs to neither a decision
+        nor a lazy call counts here, so that it cannot go unnoticed.
         """
         return max(min(self.decisions, self.writes), self.writes - self.lazy_calls)
 
     @property
     def fsyncs(self) -> int:
-        """Of the log's files, to within those of one checkpoint."""
+        """The number of fsyncs of the log's files, accurate to one checkpoint."""
         return self.writes + FSYNCS_OF_CHECKPOINT * self.checkpoints
 
 
 class LogWatch:
-    """Counts the use of an open log from now on. A log is watched by one at most."""
+    """Counts the usage of an open log by wrapping its methods. Use at most one per log."""
 
     def __init__(self, log: SQLiteLog) -> None:
         self._log = log
@@ -78,7 +77,7 @@ class LogWatch:
         vars(log)["exchange"] = count_timeline_writes
 
     def use(self) -> LogUse:
-        """Since the log was opened."""
+        """Return the usage since the log was opened."""
         statistics = self._log.statistics
         return LogUse(
             statistics.proposals,
@@ -101,9 +100,9 @@ class LogWatch:
 
 
 def _checkpoints(log: Path) -> int:
-    """How often the write-ahead log has begun anew: bytes 12 to 15 of its header.
+    """Return the checkpoint sequence number: bytes 12 to 15 of the WAL header.
 
-    Reading the file harms nothing: SQLite holds no lock on it, unlike on the two others.
+    Opening the WAL is safe: SQLite holds no POSIX lock on it, unlike on its two other files.
     """
     try:
         with open(f"{log}-wal", "rb") as file:
@@ -113,28 +112,27 @@ def _checkpoints(log: Path) -> int:
 
 
 def servers_cpu_seconds(processes: Iterable[int]) -> float | None:
-    """Processor time until now of the servers with these first processes: of those themselves and
-    of their children that run, all their threads that run."""
-    first = set(processes)
-    if not first or not (_PROC / "self" / "schedstat").exists():
+    """Return the CPU time of these processes and their children, over all live threads."""
+    roots = set(processes)
+    if not roots or not (_PROC / "self" / "schedstat").exists():
         return None
     nanoseconds = 0
-    for folder in _PROC.glob("[0-9]*"):
+    for directory in _PROC.glob("[0-9]*"):
         try:
-            text = (folder / "stat").read_text()
+            text = (directory / "stat").read_text()
             # The name, in parentheses, may hold anything; the state and the parent come after it.
             parent = int(text[text.rindex(")") + 2 :].split()[1])
-            if parent in first or int(folder.name) in first:
+            if parent in roots or int(directory.name) in roots:
                 # The times in `stat` are too coarse: a session may use less than a tick.
-                for thread in (folder / "task").glob("*/schedstat"):
+                for thread in (directory / "task").glob("*/schedstat"):
                     nanoseconds += int(thread.read_text().split()[0])
         except OSError:
-            continue  # it has ended meanwhile
+            continue  # the process has exited
     return nanoseconds / 1e9
 
 
 def resident_peak_mb() -> float | None:
-    """The most memory of this process that was resident at any time, in MB."""
+    """Return this process's peak resident memory in MB."""
     try:
         status = (_PROC / "self" / "status").read_text()
     except OSError:

@@ -1,4 +1,4 @@
-"""A journal as an expert writes it by hand: one SQLite file, and one fsync for all who wait."""
+"""The baselines' hand-written journal: one SQLite file with group commit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _Waiting = tuple[_Entry, asyncio.Future[None]]
 
 
 class GroupedJournal:
-    """To be used within a `with` block, on one event loop."""
+    """Journal with a writer thread. Use it in a `with` block, on one event loop."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -39,13 +39,13 @@ class GroupedJournal:
         self._thread.join()
 
     async def begin(self, arguments: bytes) -> int:
-        """A saga begins once this has returned its number."""
+        """Durably record the start of a saga and return its number."""
         number = next(self._numbers)
         await self._append((number, -1, arguments))
         return number
 
     async def note(self, saga: int, step: int) -> None:
-        """The step is done, and the next one may begin once this has returned."""
+        """Durably record that a step is done."""
         await self._append((saga, step, b""))
 
     async def _append(self, entry: _Entry) -> None:
@@ -63,7 +63,7 @@ class GroupedJournal:
             batch = [self._queue.get()]
             while not self._queue.empty():
                 batch.append(self._queue.get())
-            waiting = [each for each in batch if each is not None]
+            waiting = [item for item in batch if item is not None]
             is_open = len(waiting) == len(batch)
             if waiting:
                 with connection:
@@ -73,7 +73,7 @@ class GroupedJournal:
         connection.close()
 
 
-def _wake(waiting: list[asyncio.Future[None]]) -> None:
-    for each in waiting:
-        if not each.done():
-            each.set_result(None)
+def _wake(futures: list[asyncio.Future[None]]) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)

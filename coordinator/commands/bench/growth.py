@@ -1,8 +1,7 @@
-"""Whether a log that has long been in use costs anything: throughput and memory.
+"""Benchmark of throughput and memory with a log that has long been in use.
 
-Three logs, each used by processes of their own: a new one, one full of finished transactions that
-are kept, and one full of those that are older than the retention, so that the sweep forgets some of
-them while it is measured.
+Three logs are measured in child processes: a new one, one full of finished transactions that are
+retained, and one full of expired ones, which recovery purges during the measurement.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from syncpoint.coordinator.config import Settings
 
 CLIENTS = 32
 SECONDS_TIMES = 2
-"""A measurement is so many times as long as others, so that forgetting falls into it."""
+"""Factor by which these measurements are longer than others, so that they include a purge."""
 
 EMPTY, KEPT, FORGETTING = CASES = ("growth-empty", "growth-kept", "growth-forgetting")
 
@@ -38,21 +37,21 @@ _DAY_SECONDS = 86_400.0
 
 
 class Growth:
-    """The files are kept in `folder`; the old ones have `finished` transactions."""
+    """Measures logs in `directory`, of which the two old ones hold `finished` transactions."""
 
     def __init__(
-        self, databases: Databases, rounds: int, seconds: float, finished: int, folder: Path
+        self, databases: Databases, rounds: int, seconds: float, finished: int, directory: Path
     ) -> None:
         self._databases = databases
         self._rounds = rounds
         self._seconds = SECONDS_TIMES * seconds
-        self._folder = folder
+        self._folder = directory
         self._finished = finished
-        self._filling = fill(folder / KEPT, finished)
+        self._filling = fill(directory / KEPT, finished)
         self._measured: dict[str, list[Measurement]] = {name: [] for name in CASES}
 
     def steps(self) -> Iterator[BenchStep]:
-        """Filling a log in some steps, then one measurement each."""
+        """Yield steps that fill a log, then one step per measurement."""
         label = f"filling a log with {self._finished:,} transactions"
         for _ in range(CHUNKS):
             yield BenchStep(label, self._fill)
@@ -62,7 +61,7 @@ class Growth:
                 yield BenchStep(name, partial(self._do, name, round_number))
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far."""
+        """Return the results so far."""
         return [self._compare(name, rounds) for name, rounds in self._measured.items() if rounds]
 
     def _fill(self) -> None:
@@ -73,12 +72,12 @@ class Growth:
         shutil.copyfile(self._folder / KEPT, self._folder / FORGETTING)
 
     def _do(self, name: str, round_number: int) -> None:
-        # The old ones gain and lose some thousands of a million; a new one is new each time.
+        # The old logs change by only thousands in a million and are reused; the empty one is not.
         file = f"{name}-{round_number}" if name == EMPTY else name
         retention = Settings().retention if name == FORGETTING else _DAY_SECONDS
         log = f"sqlite:///{self._folder / file}"
-        order = Order(self._databases, CLIENTS, self._seconds, log, retention)
-        self._measured[name].append(measure_apart(order))
+        request = Order(self._databases, CLIENTS, self._seconds, log, retention)
+        self._measured[name].append(measure_apart(request))
 
     def _compare(self, name: str, rounds: list[Measurement]) -> Result:
         result = summarise(name, CLIENTS, rounds)

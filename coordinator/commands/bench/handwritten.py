@@ -1,13 +1,12 @@
-"""What an expert writes by hand on bare psycopg: what the databases allow.
+"""Hand-written transfers on bare psycopg, which show the most that the databases allow.
 
-`TwoPhase` is the loop that Syncpoint is measured against: BEGIN, UPDATE and PREPARE TRANSACTION run
-in both databases in parallel, then both COMMIT PREPARED do. It has no log, so that a crash loses
-money. `Logged` writes its decisions down between the two. `BestEffort` leaves out the vote, and
-`OneDatabase` the second database.
+`TwoPhaseBaseline` is the main baseline: BEGIN, UPDATE and PREPARE TRANSACTION run in both databases
+in parallel, then both COMMIT PREPARED do. It has no log, so a crash loses money. `LoggedBaseline`
+logs each decision between the phases. `BestEffortBaseline` omits the prepare, and
+`SingleDatabaseBaseline` the second database.
 
-Connections are open already, and one is held from the first statement to the last. `at_once` bounds
-how many transfers are let into the databases at a time, since fewer at once are faster than many;
-None is no bound.
+Connections are opened in advance and held for a whole transfer. `max_concurrency` limits concurrent
+transfers, because a low limit gives higher throughput; None means no limit.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ Connection = AsyncConnection[Any]
 
 
 class ByHand(Case):
-    """Connections to every database, and a gate before them; `_move` is the transfer."""
+    """Base class with connections and a concurrency limit. Subclasses implement `_run_transfer`."""
 
-    def __init__(self, at_once: int | None) -> None:
-        self._at_once = at_once
+    def __init__(self, max_concurrency: int | None) -> None:
+        self._at_once = max_concurrency
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         size = min(clients, self._at_once or clients)
@@ -62,8 +61,8 @@ class ByHand(Case):
 class TwoPhase(ByHand):
     """Prepares in parallel, then commits in parallel."""
 
-    def __init__(self, at_once: int | None) -> None:
-        super().__init__(at_once)
+    def __init__(self, max_concurrency: int | None) -> None:
+        super().__init__(max_concurrency)
         self._numbers = itertools.count()
         self._prefix = secrets.token_hex(8)
 
@@ -78,26 +77,28 @@ class TwoPhase(ByHand):
         await asyncio.gather(first.execute(commit), second.execute(commit))
 
     async def _decide(self, number: int) -> None:
-        """Both have voted yes."""
+        """Hook that runs after both databases have prepared."""
 
 
 class Logged(TwoPhase):
-    """The same with each decision in a log, as simple as one can be: what any coordinator needs.
+    """Two-phase commit with the simplest possible decision log, which any coordinator needs.
 
-    Nobody reads it: what to do after a crash is not written yet.
+    The log is never read: there is no recovery.
     """
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-bench-"))
-        self._log = self._stack.enter_context(GroupedJournal(Path(folder) / "log.db"))
+        directory = self._stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+        )
+        self._log = self._stack.enter_context(GroupedJournal(Path(directory) / "log.db"))
 
     async def _decide(self, number: int) -> None:
         await self._log.note(number, 0)
 
 
 class BestEffort(ByHand):
-    """Plain COMMIT in both in parallel: a failure between them is half a transfer."""
+    """Plain COMMIT in both databases in parallel. A failure between them leaves half a transfer."""
 
     async def _move(self, connections: list[Connection], source: int, target: int) -> None:
         first, second = connections
@@ -114,16 +115,16 @@ class OneDatabase(ByHand):
         await super().open(urls[:1], clients)
 
     async def _move(self, connections: list[Connection], source: int, target: int) -> None:
-        (only,) = connections
-        await _work(only, -1, source)
-        await only.execute(MOVE, (1, target))
-        await only.execute(b"COMMIT")
+        (connection,) = connections
+        await _work(connection, -1, source)
+        await connection.execute(MOVE, (1, target))
+        await connection.execute(b"COMMIT")
 
 
 async def _work(
-    connection: Connection, amount: int, account: int, then: bytes | None = None
+    connection: Connection, amount: int, account: int, final_statement: bytes | None = None
 ) -> None:
     await connection.execute(b"BEGIN")
     await connection.execute(MOVE, (amount, account))
-    if then is not None:
-        await connection.execute(then)
+    if final_statement is not None:
+        await connection.execute(final_statement)

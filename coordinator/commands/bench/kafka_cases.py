@@ -1,7 +1,7 @@
-"""Transfers from a database into a topic: by hand, and with Syncpoint in each of its modes.
+"""Transfers from a database to a topic: hand-written, and with Syncpoint in each mode.
 
-A transfer takes one coin from an account and sends a record of it, whose value is the number of the
-transfer: so it can be told afterwards of each whether it is there, and whether it is there twice.
+A transfer debits one unit and sends a record whose value is the transfer's number, so that missing
+and duplicate records can be detected.
 """
 
 from __future__ import annotations
@@ -30,21 +30,26 @@ from syncpoint.participants.kafka.outbox_table import CREATE, TABLE
 from syncpoint.participants.postgres import PostgreSQL
 
 DATABASE_AT_ONCE = 8
-"""Of the loop by hand, as many as Syncpoint lets in by itself; fewer at once are faster."""
+"""The baseline's concurrency limit, equal to Syncpoint's default. Higher limits are slower."""
 
 PUBLISHED_SECONDS_MAX = 120.0
 
 
 class Topic(msgspec.Struct, frozen=True):
-    """Where the records go."""
+    """The topic that receives the records, and its bootstrap servers."""
 
     servers: str
     name: str
 
 
 class KafkaCase(Case):
-    """`sent` transfers have begun, with the numbers from 0 on; `late` of their records were not
-    there yet when the last one had ended, None where that cannot be."""
+    """Base class of the Kafka cases.
+
+    Attributes:
+        sent: The number of transfers started. They are numbered from 0.
+        late: The number of records still unpublished when the last transfer finished, or None if
+            the mode has no such delay.
+    """
 
     late: int | None = None
 
@@ -59,10 +64,10 @@ class KafkaCase(Case):
 
 
 class OneAfterTheOther(KafkaCase, ByHand):
-    """The database commits in one phase, then Kafka does: nothing is atomic.
+    """Hand-written dual write: the database commits in one phase, then Kafka does.
 
-    A crash between them loses the record. Every client has a producer that lives long, with a
-    transactional id of its own.
+    A crash between them loses the record. Each client has a long-lived producer with its own
+    transactional id.
     """
 
     def __init__(self, topic: Topic) -> None:
@@ -88,16 +93,16 @@ class OneAfterTheOther(KafkaCase, ByHand):
         self._producers.append(producer)
 
     async def _move(self, connections: list[Connection], source: int, target: int) -> None:
-        (only,) = connections
-        await only.execute(b"BEGIN")
-        await only.execute(MOVE, (-1, source))
-        await only.execute(b"COMMIT")
+        (connection,) = connections
+        await connection.execute(b"BEGIN")
+        await connection.execute(MOVE, (-1, source))
+        await connection.execute(b"COMMIT")
 
 
 class Together(KafkaCase):
-    """Syncpoint with the settings that a user gets, and its log in a new file.
+    """Syncpoint with default settings and a log in a new file.
 
-    The record is sent first, so that brokers and database work at the same time.
+    The record is sent first, so that the brokers and the database work concurrently.
     """
 
     def __init__(self, topic: Topic, mode: Mode) -> None:
@@ -106,8 +111,8 @@ class Together(KafkaCase):
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         self._stack = ExitStack()
-        folder = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-        log = Path(self._stack.enter_context(folder)) / "syncpoint.db"
+        directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+        log = Path(self._stack.enter_context(directory)) / "syncpoint.db"
         (url,) = urls
         self._ledger = ledger = PostgreSQL("ledger", url)
         self._events = events = self._kafka()
@@ -123,9 +128,9 @@ class Together(KafkaCase):
 
         self._transfer = transfer
         await coordinator.open()
-        opened = coordinator.engine().log
-        assert isinstance(opened, SQLiteLog)
-        self._watch = LogWatch(opened)
+        opened_log = coordinator.engine().log
+        assert isinstance(opened_log, SQLiteLog)
+        self._watch = LogWatch(opened_log)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source)
@@ -142,7 +147,7 @@ class Together(KafkaCase):
 
 
 class Outbox(Together):
-    """Rows in the database, while a relay in the same process publishes them."""
+    """Syncpoint in outbox mode, with a relay in the same process."""
 
     def __init__(self, topic: Topic) -> None:
         super().__init__(topic, Mode.OUTBOX)

@@ -1,7 +1,6 @@
-"""The transfers into a topic: every case with every number of clients, in interleaved rounds.
+"""Benchmark of transfers to a topic: every case and client count, in interleaved rounds.
 
-As with the transfers over two databases, the order of the cases turns. Every measurement has a
-topic of its own, which is read afterwards.
+The order of the cases rotates. Each measurement uses a new topic, which is verified afterwards.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ PARTITIONS = 6
 
 
 class _Arrived(msgspec.Struct, frozen=True):
-    """Records that are there at the end of a measurement, and of them those that came late."""
+    """The number of records at the end of a measurement, and how many of them arrived late."""
 
     records: int
     late: int | None
 
 
 class KafkaPart:
-    """On the first database and on brokers, which are started if they do not run."""
+    """Measures the Kafka cases on the first database, starting the brokers if necessary."""
 
     def __init__(
         self,
@@ -54,9 +53,9 @@ class KafkaPart:
         }
 
     def steps(self) -> Iterator[BenchStep]:
-        """Starting the brokers, work that nobody measures, then one measurement each.
+        """Yield steps that start the brokers and warm them up, then one step per measurement.
 
-        A JVM that has just been started is slow, and the first case would pay for it.
+        A newly started JVM is slow, which would otherwise penalize the first case.
         """
         yield BenchStep("starting Kafka", self._start)
         for number, names in self._cases.items():
@@ -68,7 +67,7 @@ class KafkaPart:
                     yield BenchStep(f"{name}, {number} clients", partial(self._do, number, name))
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far."""
+        """Return the results so far."""
         return [
             self._compare(number, name, rounds)
             for number, measured in self._measured.items()
@@ -83,35 +82,37 @@ class KafkaPart:
         self._measure(clients, name)
 
     def _do(self, clients: int, name: str) -> None:
-        measurement, arrived = self._measure(clients, name)
+        measurement, counts = self._measure(clients, name)
         self._measured[clients][name].append(measurement)
-        self._arrived.setdefault((clients, name), []).append(arrived)
+        self._arrived.setdefault((clients, name), []).append(counts)
 
     def _measure(self, clients: int, name: str) -> tuple[Measurement, _Arrived]:
         servers = self._brokers.bootstrap_servers
         topic = self._brokers.create_topic(f"bench-{secrets.token_hex(6)}", PARTITIONS)
         case = KAFKA_CASES[name](Topic(servers, topic))
-        processes = [each.process_id for each in self._brokers.each if each.process_id is not None]
-        urls, servers_of = self._databases.urls[:1], self._databases.processes[:1]
-        places = Databases(urls, (*servers_of, *processes))
-        measurement = measure(case, places, clients, self._seconds)
+        processes = [
+            broker.process_id for broker in self._brokers.each if broker.process_id is not None
+        ]
+        urls, database_processes = self._databases.urls[:1], self._databases.processes[:1]
+        databases = Databases(urls, (*database_processes, *processes))
+        measurement = measure(case, databases, clients, self._seconds)
         check_records(servers, topic, case.sent)
         return measurement, _Arrived(case.sent, case.late)
 
     def _compare(self, clients: int, name: str, rounds: list[Measurement]) -> Result:
-        arrived = self._arrived[clients, name]
-        late = [each.late for each in arrived if each.late is not None]
+        counts = self._arrived[clients, name]
+        late = [count.late for count in counts if count.late is not None]
         result = replace(
             summarise(name, clients, rounds),
-            records=sum(each.records for each in arrived),
+            records=sum(count.records for count in counts),
             late_records=sum(late) if late else None,
         )
-        by_hand = self._measured[clients].get(BY_HAND)
-        if not by_hand:
+        baseline = self._measured[clients].get(BY_HAND)
+        if not baseline:
             return result
         return replace(
             result,
             baseline=BY_HAND,
-            ratio_to_baseline=ratio(rounds, by_hand),
-            p50_to_baseline=ratio_of_p50(rounds, by_hand),
+            ratio_to_baseline=ratio(rounds, baseline),
+            p50_to_baseline=ratio_of_p50(rounds, baseline),
         )

@@ -1,6 +1,6 @@
-"""The decision log without databases: how many decisions a second it records, durably.
+"""Benchmark of the decision log without databases: durable decisions per second.
 
-Each proposer proposes one commit of two branches after the other, and waits for its answer.
+Each proposer proposes two-branch commits one at a time, waiting for each result.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ PROPOSERS = (1, 16, 64, 256)
 
 
 class LogAlone:
-    """Every measurement has a log of its own: in a new file in `folder`, and each of `logs`."""
+    """Measures a file log in `directory` and each of `logs`, using a new log each time."""
 
     def __init__(
-        self, rounds: int, seconds: float, folder: Path, logs: Mapping[str, NewLog]
+        self, rounds: int, seconds: float, directory: Path, logs: Mapping[str, NewLog]
     ) -> None:
-        self._folder = folder
+        self._folder = directory
         self._logs = {f"{LOG}-{name}": new_log for name, new_log in logs.items()}
         self._rounds = rounds
         self._seconds = seconds
@@ -43,7 +43,7 @@ class LogAlone:
         }
 
     def steps(self) -> Iterator[BenchStep]:
-        """One measurement each."""
+        """Yield one step per measurement."""
         for round_number in range(self._rounds):
             for name, number in turned(list(self._measured), round_number):
                 yield BenchStep(
@@ -51,7 +51,7 @@ class LogAlone:
                 )
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far; `clients` are the proposers."""
+        """Return the results so far. Their `clients` is the number of proposers."""
         return [
             summarise(name, number, rounds)
             for (name, number), rounds in self._measured.items()
@@ -59,8 +59,8 @@ class LogAlone:
         ]
 
     def _do(self, name: str, proposers: int) -> None:
-        with tempfile.TemporaryDirectory(dir=self._folder) as folder:
-            url = f"sqlite:///{folder}/log.db"
+        with tempfile.TemporaryDirectory(dir=self._folder) as directory:
+            url = f"sqlite:///{directory}/log.db"
             if name in self._logs:
                 url = self._logs[name]()
             measurement = asyncio.run(propose(url, proposers, self._seconds))
@@ -68,7 +68,7 @@ class LogAlone:
 
 
 async def propose(url: str, proposers: int, seconds: float) -> Measurement:
-    """On a new log; raises `TransactionError` unless every proposal came to stand."""
+    """Measure proposals to a new log. Raise `TransactionError` unless all are recorded."""
     log, _ = open_log(url)
     identity = await log.open()
     try:
@@ -76,14 +76,14 @@ async def propose(url: str, proposers: int, seconds: float) -> Measurement:
 
         async def call() -> None:
             transaction = TransactionId(str(uuid7()))
-            answer = await log.propose(Proposal(transaction, commits.of(transaction)))
-            if not (isinstance(answer, Stands) and answer.ours):
-                raise TransactionError(f"the log answered {answer} to a new proposal")
+            result = await log.propose(Proposal(transaction, commits.of(transaction)))
+            if not (isinstance(result, Stands) and result.ours):
+                raise TransactionError(f"the log returned {result} for a new proposal")
 
-        def calls_of(number: int) -> Call:
+        def create_call(number: int) -> Call:
             return call
 
         use = LogWatch(log).use if isinstance(log, SQLiteLog) else lambda: None
-        return await warm_and_measure(calls_of, proposers, seconds, use)
+        return await warm_and_measure(create_call, proposers, seconds, use)
     finally:
         await log.close()

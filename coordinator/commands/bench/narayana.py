@@ -1,6 +1,6 @@
-"""The same transfers with Narayana, the transaction manager of WildFly, and its journal.
+"""Baseline: the same transfers with Narayana, WildFly's transaction manager, and its journal.
 
-`Narayana.java` makes them in a process of its own. Maven fetches the jars and compiles it, once,
+`Narayana.java` runs them in a child process. On first use, Maven fetches the jars and compiles it
 into the user's cache.
 """
 
@@ -36,9 +36,9 @@ from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time, tel
 
 NARAYANA = "narayana"
 CONNECTIONS_MAX = 20
-"""To each database, as in a pool of WildFly; other clients wait for one."""
+"""Connections per database, as in a WildFly pool. Further clients wait for one."""
 WARM_UP_SECONDS_MOST = 5.0
-"""Else twice as long as what is measured: Java compiles what runs often."""
+"""Limit of the warm-up, which otherwise lasts twice the measurement, for the JIT compiler."""
 
 _OLDEST_JAVA = 17
 _PROGRAM = Path(__file__).with_name("Narayana.java")
@@ -46,7 +46,7 @@ _PROJECT = Path(__file__).with_name("narayana.pom.xml")
 
 
 class _Load(msgspec.Struct, frozen=True):
-    """Some seconds of transfers, as the program tells them; all times are in seconds."""
+    """Result of one load period, as the Java program reports it. Times are in seconds."""
 
     elapsed: float
     cpu: float
@@ -54,18 +54,19 @@ class _Load(msgspec.Struct, frozen=True):
 
 
 class Narayana:
-    """The program, ready to run: made first if need be.
+    """Runs the Java program, building it first if necessary.
 
-    Raises `ConfigurationError` with the way out where Java or Maven is missing, or the jars are.
+    Raises:
+        ConfigurationError: Java, Maven or the jars are unavailable.
     """
 
     def __init__(self) -> None:
-        java, made = _find_java(), _find_made()
-        class_path = os.pathsep.join((str(made / "classes"), str(made / "dependency" / "*")))
+        java, build = _find_java(), _find_made()
+        class_path = os.pathsep.join((str(build / "classes"), str(build / "dependency" / "*")))
         self._command = (str(java), "-cp", class_path, _PROGRAM.stem)
 
     def measure(self, databases: Databases, clients: int, seconds: float) -> Measurement:
-        """As `workload.measure` does it, with the same tables and the same check."""
+        """Measure like `workload.measure`, with the same tables and the same verification."""
         clean(databases)
         with self._running(databases, clients) as process:
             warm_up = _load(process, min(2 * seconds, WARM_UP_SECONDS_MOST))
@@ -77,15 +78,15 @@ class Narayana:
 
     @contextmanager
     def _running(self, databases: Databases, clients: int) -> Iterator[subprocess.Popen[bytes]]:
-        """Raises `TransactionError` with its last words if it ends before the block does."""
+        """Run the program. If it exits early, raise `TransactionError` with its last error line."""
         numbers = (clients, min(clients, CONNECTIONS_MAX), ACCOUNTS)
         with (
-            tempfile.TemporaryDirectory(prefix="syncpoint-bench-") as folder,
-            Path(folder, "errors").open("w+b") as errors,
-            # Its own session: Ctrl-C reaches only us, and we end it.
+            tempfile.TemporaryDirectory(prefix="syncpoint-bench-") as directory,
+            Path(directory, "errors").open("w+b") as errors,
+            # In a separate session, Ctrl-C reaches only the parent, which kills the child.
             subprocess.Popen(
                 [*self._command, *map(str, numbers)],
-                cwd=folder,
+                cwd=directory,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -98,17 +99,17 @@ class Narayana:
             except EOFError:
                 process.wait()
                 errors.seek(0)
-                said = errors.read().decode(errors="replace").splitlines()
-                last = [line for line in said if line.strip() and not line[0].isspace()][-1:]
+                output = errors.read().decode(errors="replace").splitlines()
+                last = [line for line in output if line.strip() and not line[0].isspace()][-1:]
                 raise TransactionError(
-                    f"the transfers with Narayana failed: {''.join(last) or 'it said nothing'}"
+                    f"the transfers with Narayana failed: {''.join(last) or 'no error output'}"
                 ) from None
             finally:
                 process.kill()
 
 
 def _load(process: subprocess.Popen[bytes], seconds: float) -> _Load:
-    """Raises `EOFError` if the program has ended."""
+    """Run transfers for `seconds`. Raise `EOFError` if the program has exited."""
     assert process.stdout is not None
     _tell(process, str(seconds))
     for line in process.stdout:
@@ -118,41 +119,45 @@ def _load(process: subprocess.Popen[bytes], seconds: float) -> _Load:
 
 
 def _tell(process: subprocess.Popen[bytes], *lines: str) -> None:
-    """Nothing to a program that has ended: its answer will be missed."""
+    """Write lines to the program's stdin. If it has exited, the next read detects that."""
     assert process.stdin is not None
     with suppress(BrokenPipeError):
         os.write(process.stdin.fileno(), "".join(f"{line}\n" for line in lines).encode())
 
 
 def _jdbc_url(url: str) -> str:
-    found = conninfo_to_dict(url)
-    login = urlencode({"user": found["user"], "password": found["password"]})
-    place = f"{found['host']}:{found['port']}/{quote(str(found['dbname']), safe='')}"
-    return f"jdbc:postgresql://{place}?{login}"
+    parameters = conninfo_to_dict(url)
+    login = urlencode({"user": parameters["user"], "password": parameters["password"]})
+    address = (
+        f"{parameters['host']}:{parameters['port']}/{quote(str(parameters['dbname']), safe='')}"
+    )
+    return f"jdbc:postgresql://{address}?{login}"
 
 
 def _find_java() -> Path:
-    """The one that runs Maven, which has to be new enough and to have a compiler."""
-    wanted = f"install Maven and a JDK of Java {_OLDEST_JAVA} or newer"
+    """Return the Java that Maven uses, which must be recent enough and include a compiler."""
+    hint = f"install Maven and a JDK of Java {_OLDEST_JAVA} or newer"
     if shutil.which("mvn") is None:
-        raise ConfigurationError(f"there is no program `mvn`: {wanted}")
+        raise ConfigurationError(f"there is no program `mvn`: {hint}")
     try:
-        said = _run_maven("-version")
+        output = _run_maven("-version")
     except ConfigurationError as error:
-        raise ConfigurationError(f"{error}: {wanted}") from error
-    found = re.search(r"Java version: (?:1\.)?(\d+).*?(?:runtime|Java home): ([^\n]+)", said, re.S)
-    if found is None:
-        raise ConfigurationError(f"`mvn -version` names no Java ({one_line(said)}): {wanted}")
-    home = Path(found[2].strip())
-    if int(found[1]) < _OLDEST_JAVA or not (home / "bin" / "javac").exists():
+        raise ConfigurationError(f"{error}: {hint}") from error
+    match = re.search(
+        r"Java version: (?:1\.)?(\d+).*?(?:runtime|Java home): ([^\n]+)", output, re.S
+    )
+    if match is None:
+        raise ConfigurationError(f"`mvn -version` names no Java ({one_line(output)}): {hint}")
+    home = Path(match[2].strip())
+    if int(match[1]) < _OLDEST_JAVA or not (home / "bin" / "javac").exists():
         raise ConfigurationError(
-            f"Maven runs with Java {found[1]} in {home}: {wanted}, and let JAVA_HOME name it"
+            f"Maven runs with Java {match[1]} in {home}: {hint}, and let JAVA_HOME name it"
         )
     return home / "bin" / "java"
 
 
 def _find_made() -> Path:
-    """The folder with the jars and classes."""
+    """Return the directory with the jars and classes, building it on first use."""
     content = _PROJECT.read_bytes() + _PROGRAM.read_bytes()
     target = cache_folder() / f"narayana-{hashlib.sha256(content).hexdigest()[:16]}"
     with one_at_a_time(target.with_suffix(".lock")):
@@ -162,17 +167,17 @@ def _find_made() -> Path:
 
 
 def _make(target: Path) -> None:
-    """Beside the target, where it then appears whole."""
+    """Build in a temporary directory, then rename it to `target` atomically."""
     tell_progress("fetching Narayana with Maven, 22 MB, and compiling its transfers, once")
-    with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as folder:
-        made = Path(folder) / "made"
+    with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as directory:
+        build = Path(directory) / "made"
         goals = ("compiler:compile", "dependency:copy-dependencies")
-        patiently(lambda: _run_maven("-q", "-f", str(_PROJECT), f"-Dmade={made}", *goals))
-        made.rename(target)
+        patiently(lambda: _run_maven("-q", "-f", str(_PROJECT), f"-Dmade={build}", *goals))
+        build.rename(target)
 
 
 def _run_maven(*arguments: str) -> str:
-    """What it said; raises `ConfigurationError` with its first error, which names the cause."""
+    """Run Maven and return its output, or raise `ConfigurationError` with its first error."""
     finished = subprocess.run(
         ["mvn", "-B", "-Dstyle.color=never", *arguments],
         stdout=subprocess.PIPE,
@@ -184,5 +189,5 @@ def _run_maven(*arguments: str) -> str:
     if finished.returncode:
         lines = finished.stdout.strip().splitlines()
         errors = [line.partition("[ERROR]")[2] for line in lines if "[ERROR]" in line]
-        raise ConfigurationError(f"Maven fails: {one_line((errors or lines[-1:] or [''])[0])}")
+        raise ConfigurationError(f"Maven failed: {one_line((errors or lines[-1:] or [''])[0])}")
     return finished.stdout

@@ -1,8 +1,8 @@
-"""A log that has long been in use: filled with finished transactions, quickly.
+"""Quickly fill a log with finished transactions, as if it had long been in use.
 
-Its rows are what `propose` and `finish` leave, written through the log's own codec; a test compares
-them byte by byte. They are between one and two hours old: with the default retention all of them
-wait to be forgotten, with one of a day all are kept.
+The rows are encoded by the log's own codec and equal those that `propose` and `finish` write; a
+test compares them byte by byte. They are one to two hours old: all have expired under the default
+retention, and none under a retention of one day.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _SPREAD_MS = 3_600_000
 
 
 def fill(path: Path, finished: int) -> Generator[int, None, None]:
-    """Make the file with so many finished transactions, in `CHUNKS` steps; yields what is there.
+    """Create a log with `finished` transactions in `CHUNKS` steps, yielding the count so far.
 
-    Nobody else may have the file open, and it may be opened as a log only after the last step.
+    The file must not be opened elsewhere until the last step is done.
     """
     log = asyncio.run(_create(path))
     oldest_ms = int(time.time() * 1000) - _OLDEST_MS
@@ -44,7 +44,7 @@ def fill(path: Path, finished: int) -> Generator[int, None, None]:
             "UPDATE log SET created_ms = ?, horizon = ?",
             (oldest_ms, pack_transaction(id_floor(oldest_ms))),
         )
-        edges = [finished * place // CHUNKS for place in range(CHUNKS + 1)]
+        edges = [finished * index // CHUNKS for index in range(CHUNKS + 1)]
         for begin, end in pairwise(edges):
             with connection:
                 connection.executemany(
@@ -71,7 +71,7 @@ async def _create(path: Path) -> LogId:
 
 
 def id_of(unix_ms: int, number: int) -> TransactionId:
-    """As if drawn then; no two are the same."""
+    """Return an id with the given timestamp, made unique by `number`."""
     return TransactionId(f"{id_floor(unix_ms)[:-12]}{number:012x}")
 
 

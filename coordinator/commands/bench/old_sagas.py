@@ -1,4 +1,4 @@
-"""A log full of sagas that have ended: rows of the size that those of the benchmark leave."""
+"""Fill a log with finished sagas whose rows are as large as the benchmark's."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _AGE_MS = 3_600_000
 
 
 async def fill(path: Path, finished: int) -> None:
-    """Make the file, which nobody else may have open. Nobody can read what is in these journals."""
+    """Create a log with `finished` sagas of undecodable filler. The file must not be open."""
     log = SQLiteLog(path)
     await log.open()
     await log.close()
@@ -37,7 +37,7 @@ async def fill(path: Path, finished: int) -> None:
     finally:
         connection.close()
     with path.open("rb") as file:
-        os.fsync(file.fileno())  # else the disk is busy with it while others are measured
+        os.fsync(file.fileno())  # otherwise writeback would disturb the measurements
 
 
 def _entries(runs: list[bytes]) -> Iterator[tuple[bytes, int, bytes]]:

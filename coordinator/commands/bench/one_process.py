@@ -1,6 +1,6 @@
-"""Measurements in processes of their own: of the memory of one, or of several side by side.
+"""Run measurements in child processes, to isolate memory use or to run several in parallel.
 
-What to do comes as JSON on stdin, and what was found goes as JSON to stdout.
+A child reads its request as JSON from stdin and writes its result as JSON to stdout.
 """
 
 from __future__ import annotations
@@ -28,46 +28,46 @@ READY = b"."
 
 
 class Order(msgspec.Struct, frozen=True):
-    """Transfers with Syncpoint on this log, kept for `retention` seconds."""
+    """Request to measure Syncpoint transfers on one log. `retention` is in seconds."""
 
     databases: Databases
     clients: int
-    """Of this process."""
+    """The number of clients in this process."""
     seconds: float
     log: str
-    """Its URL."""
+    """The URL of the log."""
     retention: float | None = None
     process: int = 0
     processes: int = 1
-    """So many have the same order, each with a number of its own."""
+    """The total number of processes; `process` is this one's index."""
 
 
-def measure_apart(order: Order) -> Measurement:
-    """In one process; raises as `measure_side_by_side` does."""
-    (measurement,) = measure_side_by_side([order])
+def measure_apart(request: Order) -> Measurement:
+    """Run one measurement in a child process. Raises as `measure_in_children` does."""
+    (measurement,) = measure_side_by_side([request])
     return measurement
 
 
-def measure_side_by_side(orders: Sequence[Order]) -> list[Measurement]:
-    """One process for each order; they begin together, once all have started.
+def measure_side_by_side(requests: Sequence[Order]) -> list[Measurement]:
+    """Run one child process per request. They start measuring together once all are ready.
 
-    Raises `TransactionError`, with the last line of what a process said if one failed, and if money
-    was lost.
+    Raises:
+        TransactionError: Money was lost, or a child failed; the message quotes its last line.
     """
-    databases = orders[0].databases
+    databases = requests[0].databases
     clean(databases)
-    with ExitStack() as stack, ThreadPoolExecutor(len(orders)) as threads:
-        processes = [_start(stack) for _ in orders]
+    with ExitStack() as stack, ThreadPoolExecutor(len(requests)) as threads:
+        processes = [_start(stack) for _ in requests]
         for process in processes:
             assert process.stdout is not None
             process.stdout.read(len(READY))
-        found = list(threads.map(_measured, processes, orders))
-    check(databases, sum(transfers for _, transfers in found), Syncpoint.changes)
-    return [measurement for measurement, _ in found]
+        outcome = list(threads.map(_measured, processes, requests))
+    check(databases, sum(transfers for _, transfers in outcome), Syncpoint.changes)
+    return [measurement for measurement, _ in outcome]
 
 
 def _start(stack: ExitStack) -> subprocess.Popen[bytes]:
-    # Its own session: Ctrl-C reaches only us, and we end it.
+    # In a separate session, Ctrl-C reaches only the parent, which kills the child.
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint.coordinator.commands.bench.one_process"],
         stdin=subprocess.PIPE,
@@ -80,30 +80,30 @@ def _start(stack: ExitStack) -> subprocess.Popen[bytes]:
     return process
 
 
-def _measured(process: subprocess.Popen[bytes], order: Order) -> tuple[Measurement, int]:
-    output, errors = process.communicate(msgspec.json.encode(order))
+def _measured(process: subprocess.Popen[bytes], request: Order) -> tuple[Measurement, int]:
+    output, errors = process.communicate(msgspec.json.encode(request))
     if process.returncode != 0:
-        lines = errors.decode(errors="replace").strip().splitlines() or ["it said nothing"]
-        raise TransactionError(f"a measurement in a process of its own failed: {lines[-1]}")
+        lines = errors.decode(errors="replace").strip().splitlines() or ["no error output"]
+        raise TransactionError(f"a measurement in a child process failed: {lines[-1]}")
     return msgspec.json.decode(output, type=tuple[Measurement, int])
 
 
 def main() -> None:
-    """The process itself."""
+    """Run as the child process."""
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
-    order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
-    found = asyncio.run(
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
+    outcome = asyncio.run(
         measure_share(
-            Syncpoint(log=order.log, retention=order.retention),
-            order.databases,
-            order.clients,
-            order.seconds,
-            process=order.process,
-            processes=order.processes,
+            Syncpoint(log=request.log, retention=request.retention),
+            request.databases,
+            request.clients,
+            request.seconds,
+            process=request.process,
+            processes=request.processes,
         )
     )
-    sys.stdout.buffer.write(msgspec.json.encode(found))
+    sys.stdout.buffer.write(msgspec.json.encode(outcome))
 
 
 if __name__ == "__main__":

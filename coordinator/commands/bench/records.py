@@ -1,4 +1,4 @@
-"""Records as transfers leave them in a log: a commit of two branches, each with its token."""
+"""Synthetic log records that resemble a transfer's: a commit of two branches with tokens."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ PARTICIPANTS = ("accounts", "ledger")
 
 
 class Commits:
-    """Decisions of one member; branch ids are drawn from `seed`."""
+    """Creates commit decisions for one member, with branch ids generated from `seed`."""
 
     def __init__(self, log: LogId, seed: int = 0) -> None:
         self._log = log
         self._numbers = random.Random(seed)
         self._member = MemberId(self._digits())
         # As large as real ones: an xid8, a system identifier and a timeline.
-        self._tokens = [BranchToken(10_000_000 + place, 7 << 60, 1).encode() for place in range(2)]
+        self._tokens = [BranchToken(10_000_000 + index, 7 << 60, 1).encode() for index in range(2)]
 
     def of(self, transaction: TransactionId) -> Decision:
-        """To commit it in both databases."""
+        """Return a decision to commit `transaction` in both databases."""
         branches = [
             Branch(
                 Xid(self._log, self._member, transaction, BranchId(self._digits())),

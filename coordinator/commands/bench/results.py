@@ -1,7 +1,7 @@
-"""Medians over the rounds, with their spread and how they compare.
+"""Medians, spreads and ratios over the rounds of a benchmark.
 
-A ratio is the median of the rounds' own ratios, since what is compared ran within the same moments;
-what a machine does in other moments falls out.
+A ratio is the median of the per-round ratios. The cases of one round run close together in time, so
+changes in the machine's load cancel out.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Rounds = Sequence[Measurement]
 
 
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One case with one number of clients; the lowest and highest round show the spread."""
+    """Summary of one case at one client count. The fields appear in `--json`."""
 
     case: str
     clients: int
@@ -34,74 +34,82 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     fsyncs: float | None = None
     memory_mb: float | None = None
     baseline: str | None = None
-    """The case that the next three compare with."""
+    """The case that the next three fields are relative to."""
     ratio_to_baseline: float | None = None
     p50_to_baseline: float | None = None
     memory_more_mb: float | None = None
     ratio_to_unbounded: float | None = None
     ratio_to_narayana: float | None = None
     ratio_to_journal: float | None = None
-    """Of sagas: to the loop by hand with a journal."""
+    """For sagas: throughput relative to the hand-written journal."""
     records: int | None = None
-    """In a topic after all rounds: one of each transfer, those of the warm-ups too."""
+    """Records in the topics after all rounds: one per transfer, including warm-ups."""
     late_records: int | None = None
-    """Of these, the ones that were not there yet when the last transfer of a round had ended."""
+    """Records that arrived after the last transfer of their round had finished."""
 
 
 def summarise(case: str, clients: int, rounds: Rounds) -> Result:
-    """The medians alone."""
-    rates = [each.per_second for each in rounds]
+    """Return the medians and the spread of the rounds, without ratios."""
+    rates = [measurement.per_second for measurement in rounds]
     return Result(
         case=case,
         clients=clients,
         per_second=round(statistics.median(rates), 1),
-        p50_ms=round(statistics.median(each.p50_ms for each in rounds), 3),
-        p99_ms=round(statistics.median(each.p99_ms for each in rounds), 3),
+        p50_ms=round(statistics.median(measurement.p50_ms for measurement in rounds), 3),
+        p99_ms=round(statistics.median(measurement.p99_ms for measurement in rounds), 3),
         rounds=len(rounds),
         per_second_lowest=round(min(rates), 1),
         per_second_highest=round(max(rates), 1),
-        cpu_ms=round(statistics.median(each.cpu_ms for each in rounds), 4),
-        servers_cpu_ms=_median([each.servers_cpu_ms for each in rounds]),
-        log_writes=_median([each.log_writes for each in rounds]),
-        lazy_writes=_median([each.lazy_writes for each in rounds]),
-        fsyncs=_median([each.fsyncs for each in rounds]),
+        cpu_ms=round(statistics.median(measurement.cpu_ms for measurement in rounds), 4),
+        servers_cpu_ms=_median([measurement.servers_cpu_ms for measurement in rounds]),
+        log_writes=_median([measurement.log_writes for measurement in rounds]),
+        lazy_writes=_median([measurement.lazy_writes for measurement in rounds]),
+        fsyncs=_median([measurement.fsyncs for measurement in rounds]),
     )
 
 
 def best(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
-    """The case with the highest median rate among those that were measured."""
-    there = [name for name in names if measured.get(name)]
+    """Return the measured case with the highest median throughput, or None."""
+    candidates = [name for name in names if measured.get(name)]
     return max(
-        there,
+        candidates,
         key=lambda name: statistics.median(m.per_second for m in measured[name]),
         default=None,
     )
 
 
-def ratio(of: Rounds, to: Rounds) -> float | None:
-    """Of the rates, round by round."""
-    return _ratio([each.per_second for each in of], [each.per_second for each in to])
+def ratio(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the median of the per-round throughput ratios."""
+    return _ratio(
+        [measurement.per_second for measurement in measured],
+        [measurement.per_second for measurement in baseline],
+    )
 
 
-def ratio_of_p50(of: Rounds, to: Rounds) -> float | None:
-    """Of the median latencies, round by round."""
-    return _ratio([each.p50_ms for each in of], [each.p50_ms for each in to])
+def ratio_of_p50(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the median of the per-round p50 ratios."""
+    return _ratio(
+        [measurement.p50_ms for measurement in measured],
+        [measurement.p50_ms for measurement in baseline],
+    )
 
 
 def median_memory(rounds: Rounds) -> float | None:
-    """In MB; only of measurements in processes of their own it says something."""
-    return _median([each.memory_mb for each in rounds], digits=1)
+    """Return the median peak memory in MB. It is meaningful only for child processes."""
+    return _median([measurement.memory_mb for measurement in rounds], digits=1)
 
 
-def more_memory(of: Rounds, than: Rounds) -> float | None:
-    """The difference of the medians, in MB."""
-    here, there = median_memory(of), median_memory(than)
-    return None if here is None or there is None else round(here - there, 1)
+def more_memory(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the difference between the median peak memories, in MB."""
+    measured_mb, baseline_mb = median_memory(measured), median_memory(baseline)
+    return (
+        None if measured_mb is None or baseline_mb is None else round(measured_mb - baseline_mb, 1)
+    )
 
 
-def _ratio(of: Sequence[float], to: Sequence[float]) -> float | None:
-    # After an interruption one may have been measured once more than the other.
-    return _median([a / b for a, b in zip(of, to, strict=False)], digits=3)
+def _ratio(measured: Sequence[float], baseline: Sequence[float]) -> float | None:
+    # After an interruption, one case may have one round more than the other.
+    return _median([a / b for a, b in zip(measured, baseline, strict=False)], digits=3)
 
 
 def _median(values: Sequence[float | None], digits: int = 4) -> float | None:

@@ -1,4 +1,4 @@
-"""The whole benchmark: servers, parts, a bar, and what came out."""
+"""Entry point of the benchmark: start the servers, run the parts and print the results."""
 
 from __future__ import annotations
 
@@ -55,20 +55,18 @@ def run(
     log: str = "sqlite",
     logs: Mapping[str, NewLog] | None = None,
 ) -> int:
-    """Measure what `only` names, on servers started for it, and tell what came out.
+    """Start servers, measure the cases that `only` selects and print the results.
 
-    With another `log` than in a file, transfers and the log alone are measured with that one too,
-    and with each of the `logs` that a caller has started itself.
-
-    Interrupted, it tells what had been measured until then, and raises `KeyboardInterrupt` again.
+    Besides a file log, this measures the backend that `log` names and each of `logs`, which the
+    caller has started. On `KeyboardInterrupt` it prints the results so far and re-raises.
     """
     _check(clients, only)
     interrupted = False
     parts: list[Part] = []
     with ExitStack() as stack:
         name = tempfile.TemporaryDirectory(prefix="syncpoint-bench-", ignore_cleanup_errors=True)
-        folder = Path(stack.enter_context(name))
-        machine = _machine(folder)
+        directory = Path(stack.enter_context(name))
+        machine = _machine(directory)
         logs = {**(logs or {}), **(_etcd(stack) if log == "etcd" else {})}
         if set(only) != {LOG} or log == POSTGRESQL:
             databases = _databases(stack, max(*clients, GROWTH_CLIENTS))
@@ -78,11 +76,11 @@ def run(
             if any(cases_for(number, only) for number in clients):
                 parts.append(Transfers(databases, clients, rounds, seconds, only, logs))
         if LOG in only:
-            parts.append(LogAlone(rounds, seconds, folder, logs))
+            parts.append(LogAlone(rounds, seconds, directory, logs))
         if PROCESSES in only:
-            parts.append(SideBySide(databases, rounds, seconds, folder, logs))
+            parts.append(SideBySide(databases, rounds, seconds, directory, logs))
         if GROWTH in only:
-            parts.append(Growth(databases, rounds, seconds, finished, folder))
+            parts.append(Growth(databases, rounds, seconds, finished, directory))
         if saga_cases_for(only):
             parts.append(SagaPart(databases, clients, rounds, seconds, only))
         if any(kafka_cases_for(number, only) for number in clients):
@@ -93,8 +91,8 @@ def run(
             _measure(parts)
         except KeyboardInterrupt:
             interrupted = True
-    found: list[Result] = [result for part in parts for result in part.results()]
-    print_results(found, machine, as_json=as_json)
+    all_results: list[Result] = [result for part in parts for result in part.results()]
+    print_results(all_results, machine, as_json=as_json)
     if interrupted:
         raise KeyboardInterrupt
     return 0
@@ -127,7 +125,7 @@ def _databases(stack: ExitStack, clients: int) -> Databases:
 
 
 def _etcd(stack: ExitStack) -> Mapping[str, NewLog]:
-    """Of one node and of three; they stand still for everybody while nobody uses them."""
+    """Start etcd clusters of one and three nodes. They are idle while other cases run."""
     servers = {name: EmbeddedEtcd(nodes) for name, nodes in ETCD_NODES.items()}
     return {
         name: partial(_new_prefix, stack.enter_context(cluster))
@@ -144,9 +142,9 @@ def _new_schema(database: str) -> str:
 
 
 def _brokers(stack: ExitStack, *, is_alone: bool) -> Brokers | None:
-    """One broker that can be started, and does not run while other parts are measured.
+    """Check that a broker can start, and stop it again if other parts are measured first.
 
-    Without Java or Kafka a line tells the fix, and it is None, or that is raised if it `is_alone`.
+    If Java or Kafka is missing, print the fix and return None, or raise if `is_only_part`.
     """
     brokers = Brokers()
     stack.callback(brokers.close)
@@ -165,7 +163,7 @@ def _brokers(stack: ExitStack, *, is_alone: bool) -> Brokers | None:
 def _measure(parts: Sequence[Part]) -> None:
     steps = [step for part in parts for step in part.steps()]
     bar = progress_bar(messages())
-    # Drawn between measurements only: a thread that draws it would take time from them.
+    # Redraw only between measurements: a refresh thread would take CPU time from them.
     bar.live.auto_refresh = False
     with bar:
         task = bar.add_task("measuring", total=len(steps))
@@ -175,21 +173,21 @@ def _measure(parts: Sequence[Part]) -> None:
             bar.advance(task)
 
 
-def _machine(folder: Path) -> str:
+def _machine(directory: Path) -> str:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return (
-        f"{cores} cores, {platform.system()} {platform.machine()}, {_fsync(folder)}, "
+        f"{cores} cores, {platform.system()} {platform.machine()}, {_fsync(directory)}, "
         f"{platform.python_implementation()} {platform.python_version()}"
     )
 
 
-def _fsync(folder: Path) -> str:
-    """What it takes where the logs are."""
+def _fsync(directory: Path) -> str:
+    """Measure and format the median fsync latency in the logs' directory."""
     times = []
-    with (folder / "probe").open("wb", buffering=0) as file:
+    with (directory / "probe").open("wb", buffering=0) as file:
         for _ in range(_FSYNCS):
             file.write(_BLOCK)
-            began = time.perf_counter()
+            started = time.perf_counter()
             os.fsync(file.fileno())
-            times.append(time.perf_counter() - began)
-    return f"{statistics.median(times) * 1000:.2f} ms an fsync"
+            times.append(time.perf_counter() - started)
+    return f"{statistics.median(times) * 1000:.2f} ms per fsync"

@@ -1,8 +1,8 @@
-"""The same saga in several ways: three steps, each an UPDATE in a database of its own.
+"""Implementations of one saga with three steps, each an UPDATE in a separate database.
 
-All three databases are on one server. A saga takes one coin out of each, so that what is counted
-afterwards tells whether each step ran once. Steps that are no transactions of Syncpoint take their
-connections from the same small pool, in every case.
+All three databases are on one server. A saga debits one unit in each, so the totals show whether
+every step ran once. In every case, steps that are not Syncpoint transactions use the same small
+connection pool.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from syncpoint.saga.definition import DecoratesKnown, DecoratesPlain
 
 STEPS = 3
 AT_ONCE = 8
-"""Connections to each database; as many as Syncpoint lets in by itself."""
+"""Connections per database, equal to Syncpoint's default concurrency limit."""
 
 
 class SagaCase(Case):
-    """`does_nothing` leaves out the UPDATE: what is left is the price of the saga itself."""
+    """Base class of saga cases. `does_nothing` omits the UPDATE, to measure the overhead alone."""
 
     def __init__(self, *, does_nothing: bool = False) -> None:
         self.changes = (0,) * STEPS if does_nothing else (-1,) * STEPS
@@ -53,7 +53,7 @@ class SagaCase(Case):
 
     @asynccontextmanager
     async def connection(self, step: int) -> AsyncIterator[Connection]:
-        """One to the database of this step; waits while all are in use."""
+        """Borrow a connection to this step's database, waiting if all are in use."""
         connection = await self._idle[step].get()
         try:
             yield connection
@@ -61,14 +61,14 @@ class SagaCase(Case):
             self._idle[step].put_nowait(connection)
 
     async def take(self, step: int, account: int) -> None:
-        """The work of a step."""
+        """Debit one unit from `account` in this step's database."""
         if not self._does_nothing:
             async with self.connection(step) as connection:
                 await connection.execute(MOVE, (-1, account))
 
 
 class NoJournal(SagaCase):
-    """A loop by hand: a crash leaves some sagas half done, and nobody knows which."""
+    """Hand-written loop without a journal. A crash leaves unknown sagas half done."""
 
     async def transfer(self, source: int, target: int) -> None:
         for step in range(STEPS):
@@ -76,15 +76,17 @@ class NoJournal(SagaCase):
 
 
 class OwnJournal(SagaCase):
-    """A loop by hand that writes down what it begins and what it has done.
+    """Hand-written loop that journals the start of a saga and each finished step.
 
-    Somebody could go on after a crash; that, and all that may go wrong then, is not written yet.
+    The journal would allow resuming after a crash, but recovery is not implemented.
     """
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-bench-"))
-        self._journal = self._stack.enter_context(GroupedJournal(Path(folder) / "journal.db"))
+        directory = self._stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+        )
+        self._journal = self._stack.enter_context(GroupedJournal(Path(directory) / "journal.db"))
 
     async def transfer(self, source: int, target: int) -> None:
         saga = await self._journal.begin(b"%d" % source)
@@ -94,9 +96,9 @@ class OwnJournal(SagaCase):
 
 
 class Plain(SagaCase):
-    """Syncpoint with the settings that a user gets, and its log in a new file.
+    """Syncpoint saga with plain steps, default settings and a log in a new file.
 
-    With `ended` it keeps so many sagas that have ended.
+    The log is prefilled with `ended` finished sagas.
     """
 
     def __init__(self, *, does_nothing: bool = False, ended: int = 0) -> None:
@@ -105,12 +107,14 @@ class Plain(SagaCase):
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-bench-"))
+        directory = self._stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+        )
         if self._ended:
-            await fill(Path(folder) / "syncpoint.db", self._ended)
+            await fill(Path(directory) / "syncpoint.db", self._ended)
         self.participants = [PostgreSQL(f"part{n}", url) for n, url in enumerate(urls)]
         coordinator = Coordinator(
-            f"sqlite:///{folder}/syncpoint.db", cluster="bench", participants=self.participants
+            f"sqlite:///{directory}/syncpoint.db", cluster="bench", participants=self.participants
         )
         self.sagas = Sagas(coordinator)
         self._buy = self._define()
@@ -127,14 +131,14 @@ class Plain(SagaCase):
         return self._watch.use()
 
     async def prepare(self) -> None:
-        """Make what the steps need."""
+        """Create the tables that the steps need."""
 
     def decorated(self, step: int) -> DecoratesPlain | DecoratesKnown:
-        """`@sagas.step` for this one."""
+        """Return the `@sagas.step` decorator for this step."""
         return self.sagas.step(harmless=True, name=f"take{step}")
 
     async def work(self, step: int, account: int) -> None:
-        """What the step's function does."""
+        """Run the body of this step."""
         await self.take(step, account)
 
     def _define(self) -> Callable[[int], Awaitable[None]]:
@@ -155,11 +159,11 @@ class Plain(SagaCase):
 
 
 class Barrier(Plain):
-    """Each step takes effect exactly once: a row in its own local transaction says so."""
+    """Saga whose steps take effect exactly once, through a barrier row in a local transaction."""
 
     async def prepare(self) -> None:
-        for each in self.participants:
-            await each.barriers.create()
+        for participant in self.participants:
+            await participant.barriers.create()
 
     def decorated(self, step: int) -> DecoratesKnown:
         participant = self.participants[step]
@@ -171,7 +175,7 @@ class Barrier(Plain):
 
 
 class Transactional(Plain):
-    """Each step takes effect exactly once, and could do so in several databases together."""
+    """Saga whose steps are global transactions: exactly once, even across several databases."""
 
     def decorated(self, step: int) -> DecoratesKnown:
         return self.sagas.step(transactional=True, harmless=True, name=f"take{step}")

@@ -1,4 +1,4 @@
-"""More databases on a server of the benchmark."""
+"""Create additional databases on a benchmark server."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from psycopg import sql
 
 
 def create_database(url: str, name: str) -> str:
-    """A new one beside that of `url`; returns its url. One of that name goes first."""
-    name_of_it = sql.Identifier(name)
+    """Drop and create the database `name` on the server of `url`, and return its URL."""
+    identifier = sql.Identifier(name)
     with psycopg.connect(url, autocommit=True) as connection:
         drop = sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)")
-        connection.execute(drop.format(name_of_it))
-        connection.execute(sql.SQL("CREATE DATABASE {}").format(name_of_it))
+        connection.execute(drop.format(identifier))
+        connection.execute(sql.SQL("CREATE DATABASE {}").format(identifier))
     return urlsplit(url)._replace(path=f"/{name}").geturl()

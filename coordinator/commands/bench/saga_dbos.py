@@ -1,7 +1,7 @@
-"""The same saga with DBOS, where that is installed: `pip install dbos`.
+"""Baseline: the same saga with DBOS, if it is installed (`pip install dbos`).
 
-Its journal is a database of its own on the same server. A step of a datasource commits its work and
-the fact that it ran in one local transaction, as one behind a barrier does here.
+Its journal is a separate database on the same server. A datasource step commits its work and its
+completion record in one local transaction, like a Syncpoint step with a barrier.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _Step = Callable[[int], Awaitable[None]]
 
 
 class Steps(SagaCase):
-    """A step's result is written after its work."""
+    """DBOS workflow with plain steps, whose results are recorded after their work."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         from dbos import DBOS  # type: ignore[import-not-found, unused-ignore]
@@ -39,7 +39,7 @@ class Steps(SagaCase):
         DBOS.launch()
 
     async def define(self, dbos: Any, urls: Sequence[str]) -> list[_Step]:
-        """Its steps, before it is launched."""
+        """Define the workflow's steps, before DBOS is launched."""
 
         def step(number: int) -> _Step:
             async def take(account: int) -> None:
@@ -63,7 +63,7 @@ class Steps(SagaCase):
 
 
 class Datasource(Steps):
-    """A step's result is written with its work."""
+    """DBOS workflow with datasource steps, whose results commit with their work."""
 
     async def define(self, dbos: Any, urls: Sequence[str]) -> list[_Step]:
         from dbos import (  # type: ignore[import-not-found, unused-ignore]

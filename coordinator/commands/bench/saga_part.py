@@ -1,4 +1,4 @@
-"""The sagas: every case with every number of clients, in interleaved rounds whose order turns."""
+"""Benchmark of sagas: every case and client count, in interleaved rounds of rotating order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DBOS, DATASOURCE = "saga-dbos", "saga-dbos-datasource"
 EMPTY, DBOS_EMPTY = "saga-plain-empty", "saga-dbos-empty"
 OLD = "saga-plain-old"
 ENDED = 200_000
-"""Sagas that the log of `OLD` keeps."""
+"""The number of finished sagas in the log of the case `OLD`."""
 
 SAGA_CASES: dict[str, Callable[[], SagaCase]] = {
     BY_HAND: saga_cases.NoJournal,
@@ -45,16 +45,16 @@ BASELINES = {
     BARRIER: DATASOURCE,
     EMPTY: DBOS_EMPTY,
 }
-"""What a case is compared with; the others with DBOS's steps."""
+"""The baseline of each case. Cases not listed are compared with DBOS steps."""
 
 
 def saga_cases_for(only: Collection[str]) -> list[str]:
-    """The cases of the part that `only` names."""
+    """Return the saga cases that `only` selects."""
     return [name for name in SAGA_CASES if name in only or SAGAS in only]
 
 
 class SagaPart:
-    """On three databases of the first server."""
+    """Measures the saga cases on three databases of the first server."""
 
     def __init__(
         self,
@@ -78,14 +78,14 @@ class SagaPart:
         }
 
     def steps(self) -> Iterator[BenchStep]:
-        """One measurement each."""
+        """Yield one step per measurement."""
         for round_number in range(self._rounds):
             for clients in self._measured:
                 for name in turned(self._names, round_number):
                     yield BenchStep(f"{name}, {clients} clients", partial(self._do, clients, name))
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far."""
+        """Return the results so far."""
         return [
             _compare(name, clients, measured)
             for clients, measured in self._measured.items()
@@ -94,15 +94,15 @@ class SagaPart:
         ]
 
     def _do(self, clients: int, name: str) -> None:
-        found = measure(SAGA_CASES[name](), self._databases, clients, self._seconds)
-        self._measured[clients][name].append(found)
+        measurement = measure(SAGA_CASES[name](), self._databases, clients, self._seconds)
+        self._measured[clients][name].append(measurement)
 
 
 def _compare(name: str, clients: int, measured: dict[str, list[Measurement]]) -> Result:
     rounds, result = measured[name], summarise(name, clients, measured[name])
-    by_hand = measured.get(JOURNAL)
-    if by_hand:
-        result = replace(result, ratio_to_journal=ratio(rounds, by_hand))
+    journal_rounds = measured.get(JOURNAL)
+    if journal_rounds:
+        result = replace(result, ratio_to_journal=ratio(rounds, journal_rounds))
     baseline = BASELINES.get(name, DBOS)
     if not measured.get(baseline):
         return result

@@ -1,4 +1,4 @@
-"""A part of the benchmark as steps, so that one bar shows all of them and any may be the last."""
+"""Benchmark parts as sequences of steps, for one progress bar and for stopping at any step."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ _T = TypeVar("_T")
 
 
 NewLog = Callable[[], str]
-"""Returns the url of a new decision log."""
+"""Returns the URL of a new decision log."""
 
 
 class BenchStep(msgspec.Struct, frozen=True):
-    """Some seconds of work, most often one measurement."""
+    """A few seconds of work, usually one measurement."""
 
     label: str
     do: Callable[[], None]
 
 
 class Part(Protocol):
-    """What belongs together and is compared with each other."""
+    """A group of cases that are compared with each other."""
 
     def steps(self) -> Iterator[BenchStep]:
-        """What there is to do, in order."""
+        """Yield the steps to run, in order."""
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far."""
+        """Return the results so far."""
 
 
-def turned(items: Sequence[_T], by: int) -> list[_T]:
-    """The same, beginning with another one: whatever one leaves to the next falls on all."""
-    places = by % len(items) if items else 0
-    return [*items[places:], *items[:places]]
+def turned(items: Sequence[_T], count: int) -> list[_T]:
+    """Rotate `items` left by `count`, so that the effects of ordering fall evenly on all cases."""
+    offset = count % len(items) if items else 0
+    return [*items[offset:], *items[:offset]]

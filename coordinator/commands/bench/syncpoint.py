@@ -1,7 +1,4 @@
-"""The same transfer with Syncpoint, its decision log in a file or in etcd: what no crash breaks.
-
-As in the loop by hand, both databases work in parallel.
-"""
+"""The benchmark's transfer with Syncpoint. As in the baselines, both databases work in parallel."""
 
 from __future__ import annotations
 
@@ -21,21 +18,23 @@ from syncpoint.participants.postgres import PostgreSQL
 
 
 class Syncpoint(Case):
-    """With the settings that a user gets, or with `at_once` connections to each database for
-    transactions and as many of them let in, to compare with a loop by hand of the same bound.
+    """Transfers with Syncpoint. Log usage is counted only for a SQLite log.
 
-    `log` is the log's URL, by default of a new file; `retention` in seconds tells how long it keeps
-    records. Only of a file is counted how it is used.
+    Args:
+        max_concurrency: The concurrency limit and pool size, to match a bounded baseline. None uses
+            the default settings.
+        log: The log's URL. Defaults to a new file.
+        retention: Seconds for which the log keeps records.
     """
 
     def __init__(
         self,
-        at_once: int | None = None,
+        max_concurrency: int | None = None,
         *,
         log: str | None = None,
         retention: float | None = None,
     ) -> None:
-        self._at_once = at_once
+        self._at_once = max_concurrency
         self._log = log
         self._retention = retention
 
@@ -43,8 +42,8 @@ class Syncpoint(Case):
         self._stack = ExitStack()
         log = self._log
         if log is None:
-            folder = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-            log = f"sqlite:///{self._stack.enter_context(folder)}/syncpoint.db"
+            directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+            log = f"sqlite:///{self._stack.enter_context(directory)}/syncpoint.db"
         settings = Settings()
         if self._at_once is not None:
             settings = replace(settings, active_most=self._at_once)
@@ -66,8 +65,8 @@ class Syncpoint(Case):
 
         self._transfer = transfer
         await coordinator.open()
-        opened = coordinator.engine().log
-        self._watch = LogWatch(opened) if isinstance(opened, SQLiteLog) else None
+        opened_log = coordinator.engine().log
+        self._watch = LogWatch(opened_log) if isinstance(opened_log, SQLiteLog) else None
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source, target)

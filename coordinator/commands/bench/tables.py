@@ -1,4 +1,4 @@
-"""What was measured, as tables for people and as JSON, an object a line, for programs."""
+"""Print benchmark results as tables, or as one JSON object per line."""
 
 from __future__ import annotations
 
@@ -23,91 +23,93 @@ from syncpoint.coordinator.commands.output import WIDTH_MAX, print_json, results
 _BARS = "bars"
 
 _NOTE = """\
-per second, p50 and p99: medians of the rounds; spread: the lowest and the highest round
-CPU ms: processor time a transaction, of this process / of both servers
-log writes: those a transaction waits for; + those written later for many at once
-to best, to unbounded: the rate against the fastest bounded loop by hand (the loop itself where no
-bound bounds), and against the unbounded one; medians of the rounds' own ratios
-to peer: the same against Narayana"""
+Throughput (per second), p50 and p99: medians of the rounds; spread: lowest and highest round
+CPU ms: CPU time per transaction, of this process / of both servers
+log writes: writes that a transaction waits for + batched background writes
+to best, to unbounded: throughput relative to the fastest bounded baseline (or the unbounded one,
+if no limit applies), and to the unbounded baseline; medians of the per-round ratios
+to peer: throughput relative to Narayana"""
 
 _NOTE_ON_SAGAS = """\
-CPU ms: processor time a saga, of this process / of the database server
-log writes: write transactions a saga; many share one
-to journal: the rate against the loop by hand with a journal; to peer: against DBOS's steps, for
-barrier and transactional steps those of its datasources; saga-plain-old against saga-plain"""
+CPU ms: CPU time per saga, of this process / of the database server
+log writes: write transactions per saga; many sagas share one
+to journal: throughput relative to the hand-written journal; to peer: relative to DBOS steps, or to
+DBOS datasources for barrier and transactional steps; saga-plain-old is relative to saga-plain"""
 
 _NOTE_ON_KAFKA = """\
-CPU ms: processor time a transfer, of this process / of the database server and the broker
-to hand: the rate against the loop by hand, which is not atomic
-records: of all rounds and warm-ups, each read once; late: those that were not there yet when the
-last transfer of their round had ended, and came afterwards"""
+CPU ms: CPU time per transfer, of this process / of the database server and the broker
+to base: throughput relative to the hand-written baseline, which is not atomic
+records: total of all rounds and warm-ups, each read once; late: records that arrived after the
+last transfer of their round had finished"""
 
 
-def print_results(found: Sequence[Result], machine: str, *, as_json: bool) -> None:
-    """Everything that was measured, and the bars that it meets or not."""
-    told = bars(found)
+def print_results(all_results: Sequence[Result], machine: str, *, as_json: bool) -> None:
+    """Print all results, and the performance targets that they meet or miss."""
+    targets = bars(all_results)
     if as_json:
-        for result in found:
+        for result in all_results:
             print_json({**msgspec.to_builtins(result), "machine": machine})
-        if told:
-            print_json(_bars_row(told, machine))
+        if targets:
+            print_json(_bars_row(targets, machine))
         return
     console = results()
     if console.is_terminal:
-        _print_tables(console, found, told, machine)
+        _print_tables(console, all_results, targets, machine)
         return
-    # A file has no width, and what stands in it is to be pasted: without spaces at line ends.
+    # Output to a file is meant for pasting: use a fixed width and strip trailing spaces.
     console.width = WIDTH_MAX
     with console.capture() as captured:
-        _print_tables(console, found, told, machine)
+        _print_tables(console, all_results, targets, machine)
     sys.stdout.writelines(f"{line.rstrip()}\n" for line in captured.get().splitlines())
 
 
 def _print_tables(
-    console: Console, found: Sequence[Result], told: Sequence[Bar], machine: str
+    console: Console, all_results: Sequence[Result], targets: Sequence[Bar], machine: str
 ) -> None:
     console.print(machine, soft_wrap=True)
     logs = {LOG: "in a file"}
     logs |= {f"{LOG}-{name}": f"in etcd, {_count(n, 'node')}" for name, n in ETCD_NODES.items()}
     logs[f"{LOG}-{POSTGRESQL}"] = "in PostgreSQL"
-    for name in (each.case for each in found if each.case.startswith(f"{LOG}-")):
+    for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
     others = {*logs, *growth.CASES, *SAGA_CASES, *KAFKA_CASES}
-    side_by_side = [each for each in found if each.case.startswith(PROCESSES)]
-    others |= {each.case for each in side_by_side}
-    transfers = [each for each in found if each.case not in others]
-    for clients in dict.fromkeys(each.clients for each in transfers):
-        rows = [each for each in transfers if each.clients == clients]
+    multiprocess = [result for result in all_results if result.case.startswith(PROCESSES)]
+    others |= {result.case for result in multiprocess}
+    transfers = [result for result in all_results if result.case not in others]
+    for clients in dict.fromkeys(result.clients for result in transfers):
+        rows = [result for result in transfers if result.clients == clients]
         console.print(_transfers(clients, rows))
     if transfers:
         console.print(Text(_NOTE, "dim"))
-    for name, where in logs.items():
-        if log := [each for each in found if each.case == name]:
-            console.print(_log(where, log))
-    if side_by_side:
-        console.print(_side_by_side(side_by_side))
-    grown = [each for each in found if each.case in growth.CASES]
+    for name, location in logs.items():
+        if log := [result for result in all_results if result.case == name]:
+            console.print(_log(location, log))
+    if multiprocess:
+        console.print(_side_by_side(multiprocess))
+    grown = [result for result in all_results if result.case in growth.CASES]
     if grown:
         console.print(_growth(grown))
-    sagas = [each for each in found if each.case in SAGA_CASES]
-    for clients in dict.fromkeys(each.clients for each in sagas):
-        console.print(_sagas(clients, [each for each in sagas if each.clients == clients]))
+    sagas = [result for result in all_results if result.case in SAGA_CASES]
+    for clients in dict.fromkeys(result.clients for result in sagas):
+        console.print(_sagas(clients, [result for result in sagas if result.clients == clients]))
     if sagas:
         console.print(Text(_NOTE_ON_SAGAS, "dim"))
-    kafka = [each for each in found if each.case in KAFKA_CASES]
-    for clients in dict.fromkeys(each.clients for each in kafka):
-        console.print(_kafka(clients, [each for each in kafka if each.clients == clients]))
+    kafka = [result for result in all_results if result.case in KAFKA_CASES]
+    for clients in dict.fromkeys(result.clients for result in kafka):
+        console.print(_kafka(clients, [result for result in kafka if result.clients == clients]))
     if kafka:
         console.print(Text(_NOTE_ON_KAFKA, "dim"))
-    if told:
-        console.print(_bars(told))
+    if targets:
+        console.print(_bars(targets))
 
 
-def _bars_row(told: Sequence[Bar], machine: str) -> dict[str, object]:
-    """The keys of every other line are there too, for who reads only those."""
+def _bars_row(targets: Sequence[Bar], machine: str) -> dict[str, object]:
+    """Return the targets as a JSON line, with the result keys too so that parsers need no special
+    case.
+    """
     keys = ("clients", "per_second", "p50_ms", "p99_ms")
     row: dict[str, object] = {"case": _BARS, **dict.fromkeys(keys)}
-    return {**row, "bars": msgspec.to_builtins(told), "machine": machine}
+    return {**row, "bars": msgspec.to_builtins(targets), "machine": machine}
 
 
 def _table(title: str, *headings: str) -> Table:
@@ -141,11 +143,11 @@ def _transfers(clients: int, rows: Sequence[Result]) -> Table:
     return table
 
 
-def _log(where: str, rows: Sequence[Result]) -> Table:
+def _log(location: str, rows: Sequence[Result]) -> Table:
     table = _table(
-        f"The decision log alone, {where}",
-        "proposers", "decisions\nper second", "spread", "p50\nms", "p99\nms", "CPU µs",
-        "writes\na decision", "fsyncs\na decision",
+        f"The decision log alone, {location}",
+        "proposers", "Throughput\n(decisions/s)", "spread", "p50\nms", "p99\nms", "CPU µs",
+        "writes per\ndecision", "fsyncs per\ndecision",
     )  # fmt: skip
     for row in rows:
         table.add_row(
@@ -161,7 +163,7 @@ def _log(where: str, rows: Sequence[Result]) -> Table:
 def _side_by_side(rows: Sequence[Result]) -> Table:
     table = _table(
         f"Several coordinators on one log, {_count(rows[0].clients, 'client')} in all",
-        "processes", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU\nms", "to\none",
+        "processes", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "to\none",
     )  # fmt: skip
     for row in rows:
         table.add_row(row.case, *_rates(row), f"{row.cpu_ms:.2f}", _shown(row.ratio_to_baseline))
@@ -171,7 +173,7 @@ def _side_by_side(rows: Sequence[Result]) -> Table:
 def _growth(rows: Sequence[Result]) -> Table:
     table = _table(
         f"A log that has long been in use, {_count(rows[0].clients, 'client')}",
-        "log", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU\nms", "to a\nnew one",
+        "log", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "to a\nnew one",
         "peak memory\nMB", "more\nMB",
     )  # fmt: skip
     for row in rows:
@@ -209,7 +211,7 @@ def _kafka(clients: int, rows: Sequence[Result]) -> Table:
     table = _table(
         f"Transfers from a database into a topic, {_count(clients, 'client')}",
         "case", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU ms\nours/theirs", "log\nwrites",
-        "to\nhand", "records", "late",
+        "to\nbase", "records", "late",
     )  # fmt: skip
     for row in rows:
         table.add_row(
@@ -224,11 +226,11 @@ def _kafka(clients: int, rows: Sequence[Result]) -> Table:
     return table
 
 
-def _bars(told: Sequence[Bar]) -> Table:
-    table = _table("Bars", _BARS, "wanted", "measured", "")
-    for bar in told:
-        shown = f"{bar.measured:.3f}".rstrip("0").rstrip(".")
-        table.add_row(bar.name, bar.wanted, shown, "met" if bar.met else "not met")
+def _bars(targets: Sequence[Bar]) -> Table:
+    table = _table("Targets", "target", "required", "measured", "")
+    for target in targets:
+        measured = f"{target.measured:.3f}".rstrip("0").rstrip(".")
+        table.add_row(target.name, target.wanted, measured, "met" if target.met else "not met")
     return table
 
 
@@ -255,5 +257,5 @@ def _number(value: int | None) -> str:
     return "" if value is None else f"{value:,}"
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

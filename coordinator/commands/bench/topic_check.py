@@ -1,4 +1,4 @@
-"""Whether a topic holds each record of a measurement, once."""
+"""Verify that a topic holds each record of a measurement exactly once."""
 
 from __future__ import annotations
 
@@ -15,43 +15,42 @@ READING_SECONDS_MAX = 60.0
 
 
 def check_records(servers: str, topic: str, sent: int) -> None:
-    """Raises `TransactionError` unless a reader of committed records gets the values 0 to `sent`,
-    without the last, each of them once, and sees the topic to its end."""
-    found = asyncio.run(_read(servers, topic))
-    missing = sent - len(set(found) & {b"%d" % number for number in range(sent)})
-    if missing or len(found) != sent:
+    """Raise `TransactionError` unless the committed values are exactly `range(sent)`."""
+    values = asyncio.run(_read(servers, topic))
+    missing = sent - len(set(values) & {b"%d" % number for number in range(sent)})
+    if missing or len(values) != sent:
         raise TransactionError(
-            f"after {sent} transfers, a reader of committed records gets {len(found)}, of which "
-            f"{len(found) - len(set(found))} are there before, and {missing} transfers have none: "
-            "the numbers mean nothing"
+            f"after {sent} transfers, a read-committed consumer gets {len(values)} records, of "
+            f"which {len(values) - len(set(values))} are duplicates, and {missing} transfers have "
+            "none: the results are invalid"
         )
 
 
 async def _read(servers: str, topic: str) -> list[bytes]:
-    """All that is committed; raises when the reader waits behind a transaction that stays open."""
-    found: list[bytes] = []
-    async with _reader(servers, topic, "read_uncommitted") as reader:
-        ends = await reader.end_offsets(list(reader.assignment()))
+    """Return all committed values. Raise `TransactionError` if an open transaction blocks them."""
+    values: list[bytes] = []
+    async with _reader(servers, topic, "read_uncommitted") as consumer:
+        ends = await consumer.end_offsets(list(consumer.assignment()))
     try:
         async with (
             asyncio.timeout(READING_SECONDS_MAX),
-            _reader(servers, topic, "read_committed") as reader,
+            _reader(servers, topic, "read_committed") as consumer,
         ):
             for partition, end in ends.items():
-                while await reader.position(partition) < end:
-                    batches = await reader.getmany(timeout_ms=100)
-                    found += [record.value for batch in batches.values() for record in batch]
+                while await consumer.position(partition) < end:
+                    batches = await consumer.getmany(timeout_ms=100)
+                    values += [record.value for batch in batches.values() for record in batch]
     except TimeoutError:
         raise TransactionError(
-            f"a reader of topic {topic} waits behind a transaction that is still open: the "
-            "numbers mean nothing"
+            f"a consumer of topic {topic} is blocked by a transaction that is still open: the "
+            "results are invalid"
         ) from None
-    return found
+    return values
 
 
 @asynccontextmanager
 async def _reader(servers: str, topic: str, isolation_level: str) -> AsyncIterator[Any]:
-    reader = AIOKafkaConsumer(
+    consumer = AIOKafkaConsumer(
         topic,
         bootstrap_servers=servers,
         isolation_level=isolation_level,
@@ -59,7 +58,7 @@ async def _reader(servers: str, topic: str, isolation_level: str) -> AsyncIterat
         fetch_max_wait_ms=50,
     )
     try:
-        await reader.start()
-        yield reader
+        await consumer.start()
+        yield consumer
     finally:
-        await reader.stop()
+        await consumer.stop()

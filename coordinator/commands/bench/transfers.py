@@ -1,7 +1,7 @@
-"""The transfers: every case with every number of clients, in interleaved rounds.
+"""Benchmark of transfers: every case and client count, in interleaved rounds.
 
-The order of the cases turns from round to round, so that whatever one leaves to the next, and
-whatever the machine does meanwhile, falls on all of them.
+The order of the cases rotates each round, so that after-effects of a case and background load
+affect all cases equally.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 
 class Transfers:
-    """Beside the cases that `only` names, one with each of the `logs`, by the end of its name."""
+    """Measures the cases that `only` selects, plus `syncpoint-NAME` for each of `logs`."""
 
     def __init__(
         self,
@@ -50,23 +50,22 @@ class Transfers:
         }
 
     def steps(self) -> Iterator[BenchStep]:
-        """One measurement each."""
+        """Yield one step per measurement."""
         for round_number in range(self._rounds):
             for number, names in self._cases.items():
                 for name in turned(names, round_number):
                     yield BenchStep(f"{name}, {number} clients", partial(self._do, number, name))
 
     def results(self) -> list[Result]:
-        """Of all that has been measured so far."""
+        """Return the results so far."""
         return [
             result for number in self._cases for result in _compare(number, self._measured[number])
         ]
 
     def _find_narayana(self, *, is_alone: bool) -> Narayana | None:
-        """None if it is not wanted.
+        """Return the Narayana baseline, or None if it is not selected.
 
-        Where it cannot be had a line tells the fix, and the case is left out, or that is raised if
-        it `is_alone`.
+        If it is unavailable, print the fix and drop the case, or raise if `is_only_case`.
         """
         if not any(NARAYANA in names for names in self._cases.values()):
             return None

@@ -1,7 +1,7 @@
-"""The work that is measured: money moves between two tables, and no two clients share a row.
+"""The benchmark's workload: transfers between two tables, in which no two clients share a row.
 
-Deterministic: a client's sequence of accounts follows from its number. A measurement ends only when
-its last transfer has, and nothing counts unless all the money is there, where it must be.
+A client's sequence of accounts is determined by its number. A measurement lasts until its last
+transfer has finished, and counts only if the final balances are correct.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ from syncpoint.coordinator.errors import TransactionError
 ACCOUNTS = 4096
 BALANCE = 1000
 WARM_UP_SECONDS_MOST = 2.0
-"""Else as long as what is measured. So long the rate still rises: with every new connection a
-server begins a new process."""
+"""Limit of the warm-up, which otherwise lasts as long as the measurement.
+
+Throughput rises for about this long, because the server starts a process for each new connection.
+"""
 
 MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
@@ -37,39 +39,41 @@ Call = Callable[[], Awaitable[object]]
 
 
 class Databases(msgspec.Struct, frozen=True):
-    """Where the work is done: a url of each database, and the first process of each server."""
+    """The URL of each benchmark database, and the main process id of each server."""
 
     urls: tuple[str, ...]
     processes: tuple[int, ...] = ()
 
 
 class Case(Protocol):
-    """One way to make a transfer; opened and closed on one event loop."""
+    """One implementation of the transfer. It is opened and closed on one event loop."""
 
     changes: tuple[int, ...] = (-1, 1)
-    """By how many coins a transfer changes each database, as far as there are so many."""
+    """The change of each database's total per transfer. Surplus entries are ignored."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        """Connect to both databases with all that will be needed."""
+        """Open all the connections that `clients` clients will need."""
 
     async def transfer(self, source: int, target: int) -> None:
-        """Move one coin from an account to another."""
+        """Move one unit from account `source` to account `target`."""
 
     async def settle(self) -> None:
-        """Wait, after the last transfer, for whatever they promised to be done later."""
+        """Wait for deferred work after the last transfer."""
         return
 
     def log_use(self) -> LogUse | None:
-        """The use of its decision log until now, if it has one."""
+        """Return the usage of the decision log so far, or None if it is not counted."""
         return None
 
     async def close(self) -> None:
-        """Let go of everything."""
+        """Release all resources."""
 
 
 class Measurement(msgspec.Struct, frozen=True):
-    """One case with one number of clients in one round; what is not a rate or a time is counted
-    for each transaction, or for each decision of the log alone."""
+    """Result of one case at one client count in one round.
+
+    CPU times, writes and fsyncs are per transaction, or per decision in the log benchmark.
+    """
 
     per_second: float
     p50_ms: float
@@ -77,16 +81,19 @@ class Measurement(msgspec.Struct, frozen=True):
     cpu_ms: float
     servers_cpu_ms: float | None = None
     log_writes: float | None = None
-    """Write transactions that callers waited for; see `LogUse.decision_writes`."""
+    """Write transactions that callers waited for; see `LogUsage.decision_writes`."""
     lazy_writes: float | None = None
     fsyncs: float | None = None
     memory_mb: float | None = None
-    """The process's peak."""
+    """Peak resident memory of the process."""
 
 
 def measure(case: Case, databases: Databases, clients: int, seconds: float) -> Measurement:
-    """Clean tables, a warm-up, then `seconds` of transfers; raises `TransactionError` if one
-    failed, if money was lost, or if a branch was left in doubt."""
+    """Reset the tables, warm up, and measure transfers for `seconds`.
+
+    Raises:
+        TransactionError: A transfer failed, money was lost, or a branch was left in doubt.
+    """
     clean(databases)
     measurement, transfers = asyncio.run(measure_share(case, databases, clients, seconds))
     check(databases, transfers, case.changes)
@@ -102,11 +109,13 @@ async def measure_share(
     process: int = 0,
     processes: int = 1,
 ) -> tuple[Measurement, int]:
-    """The clients of one of so many processes, which touch no account of the others'; returns how
-    many transfers they made too. The tables are the caller's."""
+    """Run one process's clients; return their measurement and their number of transfers.
+
+    Processes use disjoint accounts. The caller resets and verifies the tables.
+    """
     transfers = 0
 
-    def calls_of(number: int) -> Call:
+    def create_call(number: int) -> Call:
         accounts = _accounts(process * clients + number, processes * clients)
 
         async def call() -> None:
@@ -119,7 +128,7 @@ async def measure_share(
     await case.open(databases.urls, clients)
     try:
         measurement = await warm_and_measure(
-            calls_of, clients, seconds, case.log_use, databases.processes
+            create_call, clients, seconds, case.log_use, databases.processes
         )
         await case.settle()
     finally:
@@ -128,25 +137,25 @@ async def measure_share(
 
 
 async def warm_and_measure(
-    calls_of: Callable[[int], Call],
+    create_call: Callable[[int], Call],
     clients: int,
     seconds: float,
-    log_use: Callable[[], LogUse | None],
+    log_usage: Callable[[], LogUse | None],
     processes: Sequence[int] = (),
 ) -> Measurement:
-    """A warm-up, then `seconds` in which every client makes one call after the other."""
-    await _load(calls_of, clients, min(seconds, WARM_UP_SECONDS_MOST))
+    """Warm up, then measure for `seconds` while each client makes calls back to back."""
+    await _load(create_call, clients, min(seconds, WARM_UP_SECONDS_MOST))
     gc.collect()
-    gc.freeze()  # what was imported for another case is to cost this one nothing
-    use, servers, cpu = log_use(), servers_cpu_seconds(processes), time.process_time()
+    gc.freeze()  # objects imported for other cases must not slow down this one
+    usage_before, servers, cpu = log_usage(), servers_cpu_seconds(processes), time.process_time()
     try:
-        elapsed, latencies = await _load(calls_of, clients, seconds)
+        elapsed, latencies = await _load(create_call, clients, seconds)
     finally:
         gc.unfreeze()
     cpu = time.process_time() - cpu
-    servers_after, use_after = servers_cpu_seconds(processes), log_use()
+    servers_after, usage_after = servers_cpu_seconds(processes), log_usage()
     count = len(latencies)
-    used = None if use is None or use_after is None else use_after.since(use)
+    used = None if usage_before is None or usage_after is None else usage_after.since(usage_before)
     return replace(
         sum_up(latencies, elapsed, cpu, (servers, servers_after)),
         log_writes=None if used is None else used.decision_writes / count,
@@ -162,7 +171,7 @@ def sum_up(
     cpu: float,
     servers: tuple[float | None, float | None],
 ) -> Measurement:
-    """Rates and times alone, from seconds; `servers` is their processor time before and after."""
+    """Build a measurement from times in seconds. `servers` is their CPU time before and after."""
     ordered, count = sorted(latencies), len(latencies)
     before, after = servers
     return Measurement(
@@ -175,29 +184,29 @@ def sum_up(
 
 
 async def _load(
-    calls_of: Callable[[int], Call], clients: int, seconds: float
+    create_call: Callable[[int], Call], clients: int, seconds: float
 ) -> tuple[float, list[float]]:
-    """Returns the seconds that it took in the end, and the latency of every call in seconds."""
+    """Run the clients; return the elapsed time and every call's latency, in seconds."""
     loop = asyncio.get_running_loop()
     latencies: list[float] = []
-    began = loop.time()
-    until = began + seconds
+    started = loop.time()
+    deadline = started + seconds
 
     async def client(number: int) -> None:
-        call = calls_of(number)
+        call = create_call(number)
         now = loop.time()
-        while True:  # at least one, however late it comes to it
+        while True:  # make at least one call, even after the deadline
             await call()
             latencies.append(loop.time() - now)
             now = loop.time()
-            if now >= until:
+            if now >= deadline:
                 return
 
     tasks = [loop.create_task(client(number)) for number in range(clients)]
     try:
-        # Not a TaskGroup: after Ctrl-C, a client that then fails must not take its place.
+        # Not a TaskGroup: a client that fails after Ctrl-C must not mask the interrupt.
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-        elapsed = loop.time() - began
+        elapsed = loop.time() - started
     finally:
         for task in tasks:
             task.cancel()
@@ -205,21 +214,21 @@ async def _load(
     for error in (task.exception() for task in ended):
         if error is not None:
             raise TransactionError(
-                f"a client failed, so that nothing can be told: {type(error).__name__}: {error}"
+                f"a client failed, so there is no result: {type(error).__name__}: {error}"
             ) from error
     return elapsed, latencies
 
 
 def _accounts(client: int, clients: int) -> Iterator[int]:
-    """The accounts of one client, which no other client touches."""
-    numbers = random.Random(client)
+    """Yield random accounts from those reserved for this client."""
+    rng = random.Random(client)
     own = range(1 + client, ACCOUNTS + 1, clients)
     while True:
-        yield numbers.choice(own)
+        yield rng.choice(own)
 
 
 def clean(databases: Databases) -> None:
-    """New tables, at rest."""
+    """Recreate the tables, then vacuum and checkpoint so that the servers are idle."""
     for url in databases.urls:
         _clean(url)
 
@@ -237,10 +246,9 @@ def _clean(url: str) -> None:
 
 
 def check(databases: Databases, transfers: int, changes: Sequence[int]) -> None:
-    """Each transfer has changed every database as it should, and no branch is in doubt; else raises
-    `TransactionError`."""
+    """Raise `TransactionError` if the totals do not match `transfers`, or a branch is in doubt."""
     urls = databases.urls
-    found: list[int] = []
+    totals: list[int] = []
     in_doubt = 0
     for url in urls:
         with psycopg.connect(url) as connection:
@@ -248,11 +256,11 @@ def check(databases: Databases, transfers: int, changes: Sequence[int]) -> None:
                 "SELECT sum(balance), (SELECT count(*) FROM pg_prepared_xacts) FROM account"
             ).fetchone()
             assert row is not None
-            found.append(int(row[0]))
+            totals.append(int(row[0]))
             in_doubt += int(row[1])
     expected = [ACCOUNTS * BALANCE + change * transfers for change in changes][: len(urls)]
-    if found != expected or in_doubt:
+    if totals != expected or in_doubt:
         raise TransactionError(
-            f"after {transfers} transfers the databases hold {found} instead of "
-            f"{expected}, and {in_doubt} branches are in doubt: the numbers mean nothing"
+            f"after {transfers} transfers the databases hold {totals} instead of {expected}, and "
+            f"{in_doubt} branches are in doubt: the results are invalid"
         )

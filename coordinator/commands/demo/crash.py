@@ -1,7 +1,7 @@
-"""Crashes to order: a program says where it is and waits there, and is killed with `kill -9`.
+"""Run a child process to its crash point and kill it there with `kill -9`.
 
-The program prints one line when it has reached the place and then waits for its standard input to
-end. So it stays exactly there until it is killed, and never outlives the one who started it.
+At the crash point the child prints one line and blocks until its stdin closes. It therefore stays
+there until it is killed, and never outlives its parent.
 """
 
 from __future__ import annotations
@@ -19,24 +19,25 @@ REACH_SECONDS_MAX = 30.0
 
 
 class CrashMissed(Exception):
-    """The program ended, or went on for too long, without reaching the place."""
+    """The child exited or timed out before reaching its crash point."""
 
 
 def kill_at(module: str, *arguments: str) -> int:
-    """Run a Python module until it says that it has reached the place, and kill it there.
+    """Run a Python module to its crash point, kill it there and return its process id.
 
-    Returns the process id that was killed; raises `CrashMissed` with what the program said.
+    Raises:
+        CrashPointMissed: It did not reach the point. The message quotes its output.
     """
     with stopped_at(module, *arguments) as process:
         process.send_signal(signal.SIGKILL)
         if process.wait() != -signal.SIGKILL:
-            raise CrashMissed(f"it ended with {process.returncode} before it could be killed")
+            raise CrashMissed(f"it exited with {process.returncode} before it could be killed")
         return process.pid
 
 
 @contextmanager
 def stopped_at(module: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a Python module that is alive at its place during the block, and killed at its end."""
+    """Hold a Python module at its crash point during the block, and kill it afterwards."""
     process = subprocess.Popen(
         [sys.executable, "-m", module, *arguments],
         stdin=subprocess.PIPE,
@@ -57,17 +58,17 @@ def _wait_until_reached(process: subprocess.Popen[str]) -> None:
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)
         in_time = bool(selector.select(REACH_SECONDS_MAX))
-    said = process.stdout.readline().strip() if in_time else ""
-    if said != REACHED:
+    line = process.stdout.readline().strip() if in_time else ""
+    if line != REACHED:
         process.kill()
-        complaint = process.stderr.read().strip().splitlines()
-        raise CrashMissed(complaint[-1] if complaint else f"the program said {said!r}")
+        errors = process.stderr.read().strip().splitlines()
+        raise CrashMissed(errors[-1] if errors else f"the program printed {line!r}")
 
 
 def wait_to_be_killed() -> None:
-    """Say that the place is reached, and do nothing more."""
+    """In the child: report that the crash point is reached, and block."""
     sys.stdout.write(REACHED + "\n")
     sys.stdout.flush()
     while os.read(sys.stdin.fileno(), 1):
         pass
-    os._exit(1)  # whoever started this program is gone
+    os._exit(1)  # the parent has exited

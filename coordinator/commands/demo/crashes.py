@@ -1,4 +1,4 @@
-"""The three crashes of the story: killed, looked at from outside, and what becomes of it."""
+"""The demo's three crash scenarios: kill a transfer, inspect the servers, and recover."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ NEXT_TRANSFER_SECONDS_MAX = 2.0
 
 
 class Crash(msgspec.Struct):
-    """What one killed transfer left, and what became of it.
+    """State of the servers before a crash, right after it, and after the attempt to recover.
 
-    `is_owed` tells whether its record must reach the readers, since its money has moved.
+    `expects_record` is true if money has moved, so that consumers must get the transfer's record.
     """
 
     who: str
@@ -45,20 +45,20 @@ class Crash(msgspec.Struct):
         return self.before.records + self.is_owed
 
 
-def crash_by_hand(narrator: Narrator, stage: Stage) -> Crash:
-    """With the usual code: half of the transfer, a nameless lock, and readers that stand still."""
-    commit_last = "; the record waits in a Kafka transaction of its own" if stage.topic else ""
-    narrator.say(
-        f"""Databases have a tool for this. Each is asked to PREPARE, which is a promise that it can
-        commit whatever happens; when both have promised, each is told to COMMIT{commit_last}. One
-        transfer of {AMOUNT} from account {ACCOUNT} in accounts to account {ACCOUNT} in ledger, as
-        the usual code does it:"""
+def crash_by_hand(reporter: Narrator, env: Stage) -> Crash:
+    """Kill the hand-written transfer: it leaves a partial commit, a lock and blocked consumers."""
+    commit_last = "; the record waits in a Kafka transaction of its own" if env.topic else ""
+    reporter.say(
+        "Databases offer two-phase commit for this. Each is asked to PREPARE, a promise that it "
+        "can commit whatever happens; when both have promised, each is told to "
+        f"COMMIT{commit_last}. One transfer of {AMOUNT} from account {ACCOUNT} in accounts to "
+        f"account {ACCOUNT} in ledger, as typical code does it:"
     )
-    before = stage.look()
+    before = env.look()
     process = kill_at(
         "syncpoint.coordinator.commands.demo.handwritten",
-        stage.accounts.url, stage.ledger.url, str(ACCOUNT), str(AMOUNT),
-        *([stage.topic.servers] if stage.topic else []),
+        env.accounts.url, env.ledger.url, str(ACCOUNT), str(AMOUNT),
+        *([env.topic.servers] if env.topic else []),
     )  # fmt: skip
     lines = [
         "accounts  BEGIN; UPDATE account ...; PREPARE TRANSACTION '...'",
@@ -67,68 +67,67 @@ def crash_by_hand(narrator: Narrator, stage: Stage) -> Crash:
         f"          kill -9 {process}",
         "ledger    COMMIT PREPARED '...'   never sent",
     ]
-    if stage.topic:
+    if env.topic:
         lines.insert(0, "events    begin_transaction(); send(...)")
         lines.append("events    commit_transaction()    never sent")
-    narrator.code("\n".join(lines))
-    crash = _look(narrator, stage, "by hand", before, is_owed=True)
-    _expect_half(narrator, stage, crash)
-    (left,) = crash.after.in_doubt["ledger"]
-    narrator.bad(f"Left behind in ledger: {left}")
-    narrator.say(
-        """Nothing tells which transfer that name belongs to, whether its other half was committed
-        or rolled back, or how to go on. The program is gone, and it had written nothing down."""
+    reporter.code("\n".join(lines))
+    crash = _look(reporter, env, "hand-written", before, is_owed=True)
+    _expect_half(reporter, env, crash)
+    (orphan,) = crash.after.in_doubt["ledger"]
+    reporter.bad(f"Left behind in ledger: {orphan}")
+    reporter.say(
+        "Nothing shows which transfer that name belongs to, whether its other half was committed "
+        "or rolled back, or how to proceed. The program is gone, and it logged nothing."
     )
-    _restart_by_hand(narrator, stage, crash)
-    _guess(narrator, stage, crash, left)
+    _restart_by_hand(reporter, env, crash)
+    _guess(reporter, env, crash, orphan)
     return crash
 
 
-def _restart_by_hand(narrator: Narrator, stage: Stage, crash: Crash) -> None:
-    """What people try first."""
-    stage.ledger.restart()
-    if stage.topic:
-        stage.topic.start_again_by_hand()
-    crash.then, crash.locks_left = stage.settle(), stage.orphaned_locks()
-    still_blocked, _ = stage.ledger.try_to_move(ACCOUNT)
-    narrator.expect(
+def _restart_by_hand(reporter: Narrator, env: Stage, crash: Crash) -> None:
+    """Show that restarting the server and the program does not help."""
+    env.ledger.restart()
+    if env.topic:
+        env.topic.start_again_by_hand()
+    crash.then, crash.locks_left = env.settle(), env.orphaned_locks()
+    still_blocked, _ = env.ledger.try_to_move(ACCOUNT)
+    reporter.expect(
         len(crash.then.branches) == 1 and bool(still_blocked),
         f"in doubt after the restart: {crash.then.in_doubt}",
     )
-    narrator.bad("The server was restarted: the branch and its lock are still there.")
+    reporter.bad("The server was restarted: the branch and its lock are still there.")
     if crash.then.seen:
-        narrator.expect(
+        reporter.expect(
             crash.then.records == crash.before.records and not crash.then.seen.waiting,
-            f"after the restart of the program readers see {crash.then.seen}",
+            f"after the restart of the program consumers see {crash.then.seen}",
         )
-        narrator.bad(
-            """The program was started again: its new producer rolled back what the old one had
-            left open. Readers go on, and the record of the transfer is lost."""
+        reporter.bad(
+            "The program was restarted: its new producer aborted the transaction that the old "
+            "one had left open. Consumers resume, and the record of the transfer is lost."
         )
 
 
-def _guess(narrator: Narrator, stage: Stage, crash: Crash, left: str) -> None:
-    narrator.say(
-        """It stays so until a person notices, and has to guess. We play that person,
-        and guess commit:"""
+def _guess(reporter: Narrator, env: Stage, crash: Crash, orphan: str) -> None:
+    reporter.say(
+        "The branch stays in doubt until an operator notices and guesses. We guess commit:"
     )
-    narrator.code(f"ledger    COMMIT PREPARED '{left}'")
-    stage.ledger.commit_prepared(left)
-    guessed, crash.next_transfer = stage.look(), crash.blocked
-    narrator.expect(guessed.money == crash.before.money, "the guess did not bring the money back")
+    reporter.code(f"ledger    COMMIT PREPARED '{orphan}'")
+    env.ledger.commit_prepared(orphan)
+    guessed, crash.next_transfer = env.look(), crash.blocked
+    reporter.expect(guessed.money == crash.before.money, "the guess did not bring the money back")
     record = " And nothing brings the record back." if crash.then.seen else ""
-    narrator.expect(guessed.records == crash.before.records, "the guess brought the record back")
-    narrator.say(
-        f"""All the money together: {guessed.money:,} again. But that was a guess: rolled back, it
-        would have stayed at {crash.after.money:,}.{record}"""
+    reporter.expect(guessed.records == crash.before.records, "the guess brought the record back")
+    reporter.say(
+        f"Total balance: {guessed.money:,} again. But that was a guess: after a rollback it would "
+        f"have stayed at {crash.after.money:,}.{record}"
     )
 
 
-def crash_between_commits(narrator: Narrator, stage: Stage, config: Path) -> Crash:
-    """With Syncpoint: what was decided is done."""
-    narrator.say("The same transfer on the same servers. This is the whole of its code:")
-    record = '\n    await events.send("transfers", record)' if stage.topic else ""
-    narrator.code(
+def crash_between_commits(reporter: Narrator, env: Stage, config: Path) -> Crash:
+    """Kill a Syncpoint transfer between its commits: recovery completes it."""
+    reporter.say("The same transfer on the same servers. This is all of its code:")
+    record = '\n    await events.send("transfers", record)' if env.topic else ""
+    reporter.code(
         "@coordinator.transactional(timeout=30)\n"
         "async def transfer(source: int, target: int, amount: int) -> None:\n"
         "    connection = await accounts.connection()\n"
@@ -136,43 +135,43 @@ def crash_between_commits(narrator: Narrator, stage: Stage, config: Path) -> Cra
         "    connection = await ledger.connection()\n"
         f"    await connection.execute(MOVE, (amount, target)){record}"
     )
-    before = stage.look()
+    before = env.look()
     process = _kill_service(config, BETWEEN_COMMITS)
-    narrator.say(f"Killed with kill -9 (process {process}) at the same place: between the COMMITs.")
+    reporter.say(f"Killed with kill -9 (process {process}) at the same point: between the COMMITs.")
     crash = _look(
-        narrator, stage, "Syncpoint, between the COMMITs", before, is_owed=True, moment=True
+        reporter, env, "Syncpoint, between the COMMITs", before, is_owed=True, moment=True
     )
-    _expect_half(narrator, stage, crash)
-    _name_branches(narrator, crash)
-    narrator.say(
-        """The name tells where it belongs: sp:<log>:<member>:<transaction>:<branch>. That log holds
-        the decision on that transaction, and it was on the disk before the first COMMIT was sent.
-        No guess is needed:"""
+    _expect_half(reporter, env, crash)
+    _name_branches(reporter, crash)
+    reporter.say(
+        "The name identifies the branch: sp:<log>:<member>:<transaction>:<branch>. That log "
+        "holds the transaction's decision, which was on disk before the first COMMIT was sent. "
+        "No guess is needed:"
     )
-    _recover(narrator, stage, config, crash)
-    narrator.say(
-        """The transfer is complete, as it was decided. A running service needs no command
-        for this: the sweep of any of its processes does the same within seconds."""
+    _recover(reporter, env, config, crash)
+    reporter.say(
+        "The transfer is complete, as decided. A running service needs no command for this: any "
+        "of its processes recovers automatically within seconds."
     )
     return crash
 
 
-def crash_before_decision(narrator: Narrator, stage: Stage, config: Path) -> Crash:
-    """With Syncpoint: what nobody decided never happened."""
-    narrator.say("Once more, killed when all have promised but nothing is decided yet:")
-    before, balance = stage.look(), stage.accounts.balance(ACCOUNT)
+def crash_before_decision(reporter: Narrator, env: Stage, config: Path) -> Crash:
+    """Kill a Syncpoint transfer before its decision: recovery rolls it back."""
+    reporter.say("Once more, killed after all have prepared but before the decision:")
+    before, balance = env.look(), env.accounts.balance(ACCOUNT)
     process = _kill_service(config, BEFORE_DECISION)
-    narrator.code(f"kill -9 {process}")
-    crash = _look(narrator, stage, "Syncpoint, before the decision", before, is_owed=False)
-    found = [len(names) for names in crash.after.in_doubt.values()]
-    narrator.expect(set(found) == {1}, f"branches in doubt: {found}, not one everywhere")
-    narrator.expect(crash.after.money == before.money, "money moved before the decision")
-    _name_branches(narrator, crash)
-    _recover(narrator, stage, config, crash)
+    reporter.code(f"kill -9 {process}")
+    crash = _look(reporter, env, "Syncpoint, before the decision", before, is_owed=False)
+    counts = [len(names) for names in crash.after.in_doubt.values()]
+    reporter.expect(set(counts) == {1}, f"branches in doubt: {counts}, not one everywhere")
+    reporter.expect(crash.after.money == before.money, "money moved before the decision")
+    _name_branches(reporter, crash)
+    _recover(reporter, env, config, crash)
     # Recovery is followed by one transfer, which moves the amount once.
-    undone = stage.accounts.balance(ACCOUNT) == balance - AMOUNT
-    narrator.expect(undone, "the transfer that was never decided was applied")
-    narrator.say("Rolled back everywhere, as if it had never begun: no commit was decided.")
+    undone = env.accounts.balance(ACCOUNT) == balance - AMOUNT
+    reporter.expect(undone, "the transfer that was never decided was applied")
+    reporter.say("Rolled back everywhere, as if it had never begun: no commit was decided.")
     return crash
 
 
@@ -187,84 +186,87 @@ def _kill_service(config: Path, point: str) -> int:
 
 
 def _look(
-    narrator: Narrator,
-    stage: Stage,
-    who: str,
+    reporter: Narrator,
+    env: Stage,
+    label: str,
     before: Scene,
     *,
     is_owed: bool,
     moment: bool = False,
 ) -> Crash:
-    """What is there right after a crash, and whether the next transfer gets through."""
-    blocked, seconds = stage.ledger.try_to_move(ACCOUNT)
-    after = stage.look()
+    """Inspect the servers right after a crash, and check that the next transfer is blocked."""
+    blocked, seconds = env.ledger.try_to_move(ACCOUNT)
+    after = env.look()
     missing = before.money - after.money
-    money = f"All the money together: {after.money:,}."
+    money = f"Total balance: {after.money:,}."
     gone = "gone for the moment" if moment else "gone"
-    narrator.bad(f"{money} {missing:,} are {gone}." if missing else money)
-    narrator.expect(bool(blocked), "the branch in doubt does not block the next transfer")
-    narrator.bad(f'The next transfer to that account fails after {seconds:.1f} s: "{blocked}"')
+    reporter.bad(f"{money} {missing:,} are {gone}." if missing else money)
+    reporter.expect(bool(blocked), "the branch in doubt does not block the next transfer")
+    reporter.bad(f'The next transfer to that account fails after {seconds:.1f} s: "{blocked}"')
     if after.seen:
-        narrator.expect(
+        reporter.expect(
             after.records == before.records and after.seen.waiting > 0,
-            f"readers of the topic see {after.seen} after {before.seen}",
+            f"consumers of the topic see {after.seen} after {before.seen}",
         )
-        narrator.bad(
-            f"""Readers of the topic see {count_of(after.records, "record")}, without this one, and
-            nothing that is sent after it."""
+        reporter.bad(
+            f"Consumers of the topic see {count_of(after.records, 'record')}, without this one, "
+            "and nothing that is sent after it."
         )
-    return Crash(who, before, after, blocked, is_owed, after)
+    return Crash(label, before, after, blocked, is_owed, after)
 
 
-def _expect_half(narrator: Narrator, stage: Stage, crash: Crash) -> None:
-    """Killed between the commits: accounts is done, all else in doubt."""
-    narrator.expect(
+def _expect_half(reporter: Narrator, env: Stage, crash: Crash) -> None:
+    """Check that accounts has committed and that every other branch is in doubt."""
+    reporter.expect(
         crash.after.money == crash.before.money - AMOUNT, f"{AMOUNT} should be gone for now"
     )
-    found = {where: len(names) for where, names in crash.after.in_doubt.items()}
-    others = {where: 1 for where in found if where != stage.accounts.name}
-    narrator.expect(
-        found == {stage.accounts.name: 0, **others}, f"branches are in doubt so: {found}"
+    counts = {participant: len(names) for participant, names in crash.after.in_doubt.items()}
+    others = {participant: 1 for participant in counts if participant != env.accounts.name}
+    reporter.expect(
+        counts == {env.accounts.name: 0, **others}, f"unexpected branches in doubt: {counts}"
     )
 
 
-def _name_branches(narrator: Narrator, crash: Crash) -> None:
-    left = [(where, name) for where, names in crash.after.in_doubt.items() for name in names]
-    # Kafka's ids are used again: they name the log, and it knows whose transaction has one now.
-    logs = {xid.log for _, name in left if (xid := Xid.parse(name)) is not None}
-    for where, name in left:
-        narrator.bad(f"In doubt in {where}: {name}")
+def _name_branches(reporter: Narrator, crash: Crash) -> None:
+    branches = [
+        (participant, name) for participant, names in crash.after.in_doubt.items() for name in names
+    ]
+    # Kafka's transactional ids are reused: they name only the log, which knows their transaction.
+    logs = {xid.log for _, name in branches if (xid := Xid.parse(name)) is not None}
+    for participant, name in branches:
+        reporter.bad(f"In doubt in {participant}: {name}")
         is_named = any(name.startswith(Xid.prefix(log)) for log in logs)
-        narrator.expect(is_named, "the branch does not name its log")
+        reporter.expect(is_named, "the branch does not name its log")
 
 
-def _recover(narrator: Narrator, stage: Stage, config: Path, crash: Crash) -> None:
-    """Run `syncpoint recover` as a person would, and look at everything again."""
-    narrator.code("$ syncpoint recover --config syncpoint.toml")
-    began = time.monotonic()
-    finished = _run_recover(narrator.console, config)
-    crash.recovery_seconds = time.monotonic() - began
-    narrator.code(finished.stdout)
-    narrator.expect(
+def _recover(reporter: Narrator, env: Stage, config: Path, crash: Crash) -> None:
+    """Run `syncpoint recover` as an operator would, and check the result."""
+    reporter.code("$ syncpoint recover --config syncpoint.toml")
+    started = time.monotonic()
+    finished = _run_recover(reporter.console, config)
+    crash.recovery_seconds = time.monotonic() - started
+    reporter.code(finished.stdout)
+    reporter.expect(
         finished.returncode == 0,
-        f"syncpoint recover ended with {finished.returncode}: {finished.stderr}",
+        f"syncpoint recover exited with {finished.returncode}: {finished.stderr}",
     )
-    crash.then, crash.locks_left = stage.settle(), stage.orphaned_locks()
-    narrator.expect(crash.then.money == crash.before.money, "recovery did not bring the money back")
-    narrator.expect(not crash.then.branches, "something is in doubt after the recovery")
+    crash.then, crash.locks_left = env.settle(), env.orphaned_locks()
+    reporter.expect(crash.then.money == crash.before.money, "recovery did not bring the money back")
+    reporter.expect(not crash.then.branches, "something is in doubt after the recovery")
     seconds = asyncio.run(transfer_once(config, ACCOUNT, AMOUNT))
-    narrator.expect(seconds < NEXT_TRANSFER_SECONDS_MAX, "the next transfer had to wait")
+    reporter.expect(seconds < NEXT_TRANSFER_SECONDS_MAX, "the next transfer had to wait")
     crash.next_transfer = f"done in {seconds * 1000:.0f} ms"
     readers = ""
     if crash.then.seen:
-        narrator.expect(
-            crash.then.records == crash.records_owed, f"readers of the topic see {crash.then.seen}"
+        reporter.expect(
+            crash.then.records == crash.records_owed,
+            f"consumers of the topic see {crash.then.seen}",
         )
         its = "this one among them" if crash.is_owed else "this one not among them"
-        readers = f" Readers of the topic see {count_of(crash.then.records, 'record')}, {its}."
-    narrator.good(
-        f"""Recovered in {crash.recovery_seconds:.1f} s. All the money together:
-        {crash.then.money:,}.{readers} The next transfer on that account: {crash.next_transfer}."""
+        readers = f" Consumers of the topic see {count_of(crash.then.records, 'record')}, {its}."
+    reporter.good(
+        f"Recovered in {crash.recovery_seconds:.1f} s. Total balance: "
+        f"{crash.then.money:,}.{readers} The next transfer on that account: {crash.next_transfer}."
     )
 
 

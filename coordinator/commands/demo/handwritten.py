@@ -1,9 +1,9 @@
-"""A transfer between two databases as it is usually written by hand: the program that is killed.
+"""Child process: a typical hand-written two-phase commit, killed between its commits.
 
 It does what SQLAlchemy's `twophase=True` and zope.sqlalchemy do: a random name for each branch,
-PREPARE TRANSACTION in both databases, then COMMIT PREPARED one after the other. Where there is a
-topic, a Kafka transaction with the record of the transfer is committed last. Nothing is written
-down about which branches belong together or what was decided.
+PREPARE TRANSACTION in both databases, then COMMIT PREPARED in one after the other. If there is a
+topic, a Kafka transaction with a record of the transfer commits last. It logs neither the decision
+nor which branches belong together.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
 
 def transfer(accounts_url: str, ledger_url: str, account: int, amount: int) -> None:
-    """Move `amount` from an account of the one database to the same account of the other."""
+    """Move `amount` from an account in one database to the same account in the other."""
     first, second = f"_sa_{secrets.token_hex(16)}", f"_sa_{secrets.token_hex(16)}"
     with (
         psycopg.connect(accounts_url, autocommit=True) as accounts,
@@ -43,7 +43,7 @@ def transfer(accounts_url: str, ledger_url: str, account: int, amount: int) -> N
 async def transfer_and_publish(
     servers: str, accounts_url: str, ledger_url: str, account: int, amount: int
 ) -> None:
-    """The same, and a record of it in the topic."""
+    """Make the transfer and publish a record of it to the topic."""
     producer = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=BY_HAND)
     await producer.start()
     async with producer.transaction():

@@ -1,7 +1,4 @@
-"""How the story is printed: chapters, sentences, facts, and what programs said.
-
-It reads the same on a terminal, in a narrow window, in a CI log and without colour.
-"""
+"""Console output of the demo, readable on any terminal, in a CI log and without colour."""
 
 from __future__ import annotations
 
@@ -17,10 +14,12 @@ INDENT = 4
 
 
 class NotAsTold(Exception):
-    """What was found on the servers is not what the story says."""
+    """The state of the servers differs from what the demo expects."""
 
 
 class Narrator:
+    """Prints the demo's headings, text and results, and checks its expectations."""
+
     def __init__(self, console: Console) -> None:
         self.console = console
         self._chapter = 0
@@ -35,7 +34,7 @@ class Narrator:
         self.console.print(Text(f"{self._chapter}. {text}", style="bold cyan"))
 
     def say(self, text: str) -> None:
-        """A paragraph; line ends in it do not count."""
+        """Print a paragraph, collapsing whitespace and line breaks."""
         self.console.print(Text(" ".join(text.split())))
 
     def good(self, text: str) -> None:
@@ -45,7 +44,7 @@ class Narrator:
         self._fact(text, "red")
 
     def code(self, text: str) -> None:
-        """Lines as they are, for instance what a program printed."""
+        """Print preformatted lines, such as a program's output."""
         lines = textwrap.dedent(text).strip("\n")
         self.console.print(Padding.indent(Text(lines, style="dim", overflow="fold"), INDENT))
 
@@ -53,10 +52,10 @@ class Narrator:
         self.console.print()
         self.console.print(table)
 
-    def expect(self, came_out: bool, told: str) -> None:
-        """Go on only if the story is true; raises `NotAsTold`."""
-        if not came_out:
-            raise NotAsTold(told)
+    def expect(self, condition: bool, message: str) -> None:
+        """Raise `UnexpectedResult` with `message` unless `condition` is true."""
+        if not condition:
+            raise NotAsTold(message)
 
     def _fact(self, text: str, style: str) -> None:
         body = Text(" ".join(text.split()), style=style, overflow="fold")
@@ -64,13 +63,13 @@ class Narrator:
 
 
 def comparison(title: str, columns: list[str], rows: list[tuple[str, ...]]) -> Table:
-    """A table whose first column says what the others hold."""
+    """Build a table whose first column holds the row labels."""
     table = Table("", *columns, title=title, title_justify="left", box=box.SIMPLE)
     for row in rows:
         table.add_row(*row)
     return table
 
 
-def count_of(number: int, thing: str) -> str:
-    """1 record, 2 records."""
-    return f"{number:,} {thing}" if number == 1 else f"{number:,} {thing}s"
+def count_of(number: int, noun: str) -> str:
+    """Format a count with its noun: 1 record, 2 records."""
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"

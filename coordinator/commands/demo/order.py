@@ -1,6 +1,6 @@
-"""An order over three services, as a saga: what a service author writes, and a program to kill.
+"""An order saga across three services.
 
-As a program it places one order and stops when the payment was made, before that is written down.
+As a child process, it places one order and stops after the payment, before that is journaled.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ PlaceOrder = SagaFunction[
 
 
 class Declined(Exception):
-    """The payment service has refused the card, for certain."""
+    """The payment service has definitely declined the card."""
 
 
 def charge(payments: str, card: str, key: str) -> None:
-    """Charge a card once, however often it is asked for under the same key."""
+    """Charge a card. Repeated calls with the same key charge it only once."""
     request = Request(payments, card.encode(), {"Idempotency-Key": key})
     try:
         urlopen(request, timeout=5).close()
@@ -43,7 +43,7 @@ def charge(payments: str, card: str, key: str) -> None:
 def make_service(
     coordinator: Coordinator, stock: PostgreSQL, deliveries: PostgreSQL, payments: str
 ) -> PlaceOrder:
-    """The whole of what a service author writes; `payments` is the url of somebody else's."""
+    """Define the saga as a service author would. `payments` is the URL of an external service."""
     sagas = Sagas(coordinator)
 
     @sagas.step(transactional=True)
@@ -77,21 +77,21 @@ def make_service(
 
 
 def open_service(path: Path, payments: str) -> tuple[Coordinator, PlaceOrder]:
-    """Build the service from the configuration file of the story."""
-    read = config.load(path)
-    options = {each.name: each.options for each in read.participants}
+    """Build the service from the demo's configuration file."""
+    parsed = config.load(path)
+    options = {participant.name: participant.options for participant in parsed.participants}
     stock, deliveries = (PostgreSQL(name, **options[name]) for name in ("accounts", "ledger"))
-    coordinator = Coordinator(read.log, cluster=read.cluster, participants=[stock, deliveries])
+    coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=[stock, deliveries])
     return coordinator, make_service(coordinator, stock, deliveries, payments)
 
 
 async def _order_and_stop(path: Path, payments: str, order: str, card: str) -> None:
-    answered = 0
+    completed_calls = 0
 
     def stop(reached: str) -> None:
-        nonlocal answered
-        answered += reached == "call:after"
-        if answered == 2:  # the stock, then the payment
+        nonlocal completed_calls
+        completed_calls += reached == "call:after"
+        if completed_calls == 2:  # the stock, then the payment
             wait_to_be_killed()
 
     coordinator, place_order = open_service(path, payments)

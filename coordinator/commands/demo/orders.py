@@ -1,4 +1,4 @@
-"""The chapter about sagas: one order is undone, another one is finished by somebody else."""
+"""The demo's saga scenario: one order is compensated, and another is resumed after a crash."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PIECES = 100
 
 
 class Books(msgspec.Struct):
-    """What the three services have noted."""
+    """The counts that the three services have recorded."""
 
     stock: int
     payments: int
@@ -30,71 +30,73 @@ class Books(msgspec.Struct):
         return f"stock {self.stock}, payments {self.payments}, deliveries {self.deliveries}"
 
 
-def tell_orders(narrator: Narrator, stage: Stage, config: Path) -> None:
-    """Raises `NotAsTold` when the books are not what they must be."""
-    narrator.say(
+def tell_orders(reporter: Narrator, env: Stage, config: Path) -> None:
+    """Run both orders. Raise `UnexpectedResult` if the counts are wrong."""
+    reporter.say(
         """The stock is in one database, deliveries are in another, and payments belong to another
         company's HTTP service, which cannot prepare. So it is a saga: its steps can be
         undone."""
     )
-    with psycopg.connect(stage.accounts.url) as connection:
+    with psycopg.connect(env.accounts.url) as connection:
         connection.execute("CREATE TABLE stock AS SELECT %s::integer AS pieces", (PIECES,))
-    with psycopg.connect(stage.ledger.url) as connection:
+    with psycopg.connect(env.ledger.url) as connection:
         connection.execute("CREATE TABLE delivery (order_id text PRIMARY KEY)")
     with payment_service() as payments:
-        _tell_declined(narrator, stage, config, payments)
-        _tell_killed(narrator, stage, config, payments)
+        _tell_declined(reporter, env, config, payments)
+        _tell_killed(reporter, env, config, payments)
 
 
-def _tell_declined(narrator: Narrator, stage: Stage, config: Path, payments: Payments) -> None:
+def _tell_declined(reporter: Narrator, env: Stage, config: Path, payments: Payments) -> None:
     raised, _ = asyncio.run(_order(config, payments, "order-1", DECLINED_CARD))
-    narrator.expect(
+    reporter.expect(
         isinstance(raised, SagaCompensated) and isinstance(raised.__cause__, Declined),
-        f"the order whose card is declined came to {raised!r}",
+        f"the order with the declined card resulted in {raised!r}",
     )
-    narrator.bad("The card is declined when a piece has been reserved already.")
-    books = _look(stage, payments)
-    narrator.expect(books == Books(PIECES, 0, 0), f"something is left of it: {books}")
-    narrator.good(f"It was put back, and the caller got the reason: {books}.")
+    reporter.bad("The card is declined after an item has been reserved.")
+    counts = _look(env, payments)
+    reporter.expect(counts == Books(PIECES, 0, 0), f"the order was not fully compensated: {counts}")
+    reporter.good(f"It was put back, and the caller got the reason: {counts}.")
 
 
-def _tell_killed(narrator: Narrator, stage: Stage, config: Path, payments: Payments) -> None:
+def _tell_killed(reporter: Narrator, env: Stage, config: Path, payments: Payments) -> None:
     kill_at(
         "syncpoint.coordinator.commands.demo.order", str(config), payments.url, "order-2", "valid"
     )
-    books = _look(stage, payments)
-    narrator.expect(books == Books(PIECES - 1, 1, 0), f"it was killed elsewhere: {books}")
-    narrator.bad(f"The next one is killed with kill -9 right after the payment: {books}.")
-    asked = payments.requests
-    receipt, seconds = asyncio.run(_order(config, payments, "order-2", "valid"))
-    books = _look(stage, payments)
-    narrator.expect(
-        (receipt, books) == ("receipt for order-2", Books(PIECES - 1, 1, 1)),
-        f"the other process came to {receipt!r}: {books}",
+    counts = _look(env, payments)
+    reporter.expect(
+        counts == Books(PIECES - 1, 1, 0), f"it was killed at the wrong point: {counts}"
     )
-    narrator.expect(payments.requests == asked + 1, "the payment was not asked for again")
-    narrator.good(
-        f"""Another process finished it in {seconds:.1f} s: {books}. It asked for the payment again,
-        under the same key, and that was charged once."""
+    reporter.bad(f"The next one is killed with kill -9 right after the payment: {counts}.")
+    requests_before = payments.requests
+    receipt, seconds = asyncio.run(_order(config, payments, "order-2", "valid"))
+    counts = _look(env, payments)
+    reporter.expect(
+        (receipt, counts) == ("receipt for order-2", Books(PIECES - 1, 1, 1)),
+        f"the other process returned {receipt!r}: {counts}",
+    )
+    reporter.expect(payments.requests == requests_before + 1, "the payment was not retried")
+    reporter.good(
+        f"Another process finished it in {seconds:.1f} s: {counts}. It retried the payment with "
+        "the same idempotency key, so the card was charged once."
     )
 
 
 async def _order(config: Path, payments: Payments, order: str, card: str) -> tuple[object, float]:
-    """What became of an order, begun now or long ago, and the seconds that took."""
+    """Place or resume an order; return its result or exception, and the elapsed seconds."""
     coordinator, place_order = open_service(config, payments.url)
     async with coordinator:
-        began = time.monotonic()
+        started = time.monotonic()
         try:
-            came: object = await place_order.with_id(order)(order, card)
+            outcome: object = await place_order.with_id(order)(order, card)
         except SagaCompensated as error:
-            came = error
-        return came, time.monotonic() - began
+            outcome = error
+        return outcome, time.monotonic() - started
 
 
-def _look(stage: Stage, payments: Payments) -> Books:
-    with psycopg.connect(stage.accounts.url) as connection:
+def _look(env: Stage, payments: Payments) -> Books:
+    with psycopg.connect(env.accounts.url) as connection:
         pieces = connection.execute("SELECT pieces FROM stock").fetchone()
-    with psycopg.connect(stage.ledger.url) as connection:
+    with psycopg.connect(env.ledger.url) as connection:
         deliveries = connection.execute("SELECT count(*) FROM delivery").fetchone()
     assert pieces is not None and deliveries is not None
     return Books(pieces[0], payments.charged, deliveries[0])

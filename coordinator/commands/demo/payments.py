@@ -1,7 +1,7 @@
-"""The payment service of the story: a small HTTP server that knows nothing of transactions.
+"""The demo's payment service: a small HTTP server without transactions.
 
-`POST /` with a card and an `Idempotency-Key` is charged once, however often it is asked for: the
-answer is remembered under the key, also a refusal. That is all that a plain step asks of a service.
+`POST /` with a card and an `Idempotency-Key` charges the card at most once: the response, even a
+decline, is stored under the key. A plain saga step needs nothing more from a service.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ DECLINED_CARD = "expired"
 
 
 class Payments(ThreadingHTTPServer):
-    """Listens on a free port of this machine; `answers` has every status by its key."""
+    """Payment server on a free local port. `statuses` maps idempotency keys to HTTP statuses."""
 
     daemon_threads = True
 
@@ -31,7 +31,7 @@ class Payments(ThreadingHTTPServer):
 
     @property
     def charged(self) -> int:
-        """How many payments were made."""
+        """The number of successful payments."""
         return list(self.answers.values()).count(201)
 
 
@@ -49,12 +49,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: object) -> None:
-        """The story is told by others."""
+        """Suppress the access log."""
 
 
 @contextmanager
 def payment_service() -> Iterator[Payments]:
-    """It answers in the block."""
+    """Run the payment server for the duration of the block."""
     with Payments() as service:
         thread = threading.Thread(target=service.serve_forever, kwargs={"poll_interval": 0.05})
         thread.start()

@@ -1,4 +1,4 @@
-"""The two databases and the topic of the story, and what can be seen in them from outside."""
+"""The demo's two databases and its topic, with queries that inspect them."""
 
 from __future__ import annotations
 
@@ -38,49 +38,49 @@ _ORPHANED_LOCKS: LiteralString = "SELECT count(*) FROM pg_locks WHERE granted AN
 
 
 class Database(msgspec.Struct):
-    """One of the two: its name in the story, its server, its url."""
+    """One of the demo's two databases."""
 
     name: str
     server: EmbeddedServer
     url: str
 
     def total(self) -> int:
-        """All the money in it, as a reader sees it now."""
+        """Return the committed total of all balances."""
         return self._value("SELECT sum(balance) FROM account")
 
     def balance(self, account: int) -> int:
         return self._value("SELECT balance FROM account WHERE id = %s", account)
 
     def prepared(self) -> list[str]:
-        """The names of the branches in doubt here."""
+        """Return the names of the prepared branches."""
         with self._connect() as connection:
             return [str(row[0]) for row in connection.execute(_PREPARED)]
 
     def in_doubt(self) -> tuple[int, float]:
-        """How many branches are prepared here, and the age of the oldest in seconds."""
+        """Return the number of prepared branches and the age of the oldest in seconds."""
         with self._connect() as connection:
             count, age = connection.execute(_IN_DOUBT).fetchone() or (0, 0.0)
             return int(count), float(age)
 
     def orphaned_locks(self) -> int:
-        """The locks that no session holds any more, only a branch in doubt."""
+        """Count the locks that prepared branches hold."""
         return self._value(_ORPHANED_LOCKS)
 
     def try_to_move(self, account: int) -> tuple[str, float]:
-        """Change a row and put it back: why that failed, or "", and the seconds it took."""
-        began = time.monotonic()
-        why = ""
+        """Update a row and roll back; return the lock error or "", and the elapsed seconds."""
+        started = time.monotonic()
+        reason = ""
         with self._connect() as connection:
             connection.execute(sql.SQL("SET lock_timeout = {}").format(LOCK_TIMEOUT_MS))
             try:
                 with connection.transaction(force_rollback=True):
                     connection.execute(_MOVE, (1, account))
             except psycopg.errors.LockNotAvailable as error:
-                why = error.diag.message_primary or str(error)
-        return why, time.monotonic() - began
+                reason = error.diag.message_primary or str(error)
+        return reason, time.monotonic() - started
 
     def commit_prepared(self, gid: str) -> None:
-        """What an operator types who has decided to believe in commit."""
+        """Commit a prepared branch manually, as an operator would."""
         with self._connect() as connection:
             connection.execute(sql.SQL("COMMIT PREPARED {}").format(gid))
 
@@ -104,9 +104,9 @@ class Database(msgspec.Struct):
 
 
 class Scene(msgspec.Struct):
-    """What is there at one moment; `seen` is None in a story without a topic.
+    """State of the servers at one point in time.
 
-    `in_doubt` has the names of the branches in doubt by where they are.
+    `in_doubt` maps each participant to its in-doubt branches. `topic` is None without Kafka.
     """
 
     money: int
@@ -123,7 +123,7 @@ class Scene(msgspec.Struct):
 
 
 class Stage(msgspec.Struct):
-    """Both databases together, and the topic, or why there is none."""
+    """Both databases, and the topic or the reason why there is none."""
 
     accounts: Database
     ledger: Database
@@ -143,31 +143,31 @@ class Stage(msgspec.Struct):
 
     @property
     def expected_money(self) -> int:
-        """What there was at the beginning."""
+        """The initial total of all balances."""
         return len(self.databases) * ACCOUNTS * BALANCE
 
     def in_doubt(self) -> tuple[int, float]:
-        """How many branches are prepared in both, and the age of the oldest in seconds."""
+        """Return the total number of prepared branches and the age of the oldest in seconds."""
         counts, ages = zip(*(database.in_doubt() for database in self.databases), strict=True)
         return sum(counts), max(ages)
 
     def look(self) -> Scene:
-        """As readers see it now."""
+        """Return the current state of the servers."""
         return self._scene(self.topic.look() if self.topic else None)
 
     def settle(self) -> Scene:
-        """The same, once readers of the topic see what was decided."""
+        """Return the state of the servers once consumers can see every decided transaction."""
         return self._scene(self.topic.settle() if self.topic else None)
 
-    def _scene(self, seen: Seen | None) -> Scene:
+    def _scene(self, contents: Seen | None) -> Scene:
         in_doubt = {database.name: database.prepared() for database in self.databases}
-        if seen is not None:
-            in_doubt["events"] = seen.is_open
-        return Scene(self.total(), in_doubt, seen)
+        if contents is not None:
+            in_doubt["events"] = contents.is_open
+        return Scene(self.total(), in_doubt, contents)
 
-    def write_config(self, folder: Path, log: str = "") -> Path:
-        """The `syncpoint.toml` of a service on both; without a `log` that is in the same folder."""
-        path = folder / "syncpoint.toml"
+    def write_config(self, directory: Path, log: str = "") -> Path:
+        """Write the demo's `syncpoint.toml`. By default the log is a file in the same directory."""
+        path = directory / "syncpoint.toml"
         path.touch(mode=0o600)  # the urls hold passwords
         tables = [
             f'[participants.{database.name}]\nkind = "postgresql"\nurl = "{database.url}"\n'
@@ -178,7 +178,7 @@ class Stage(msgspec.Struct):
             tables.append(
                 f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{servers}"\n'
             )
-        head = f'cluster = "demo"\nlog = "{log or f"sqlite:///{folder}/syncpoint.db"}"\n'
+        head = f'cluster = "demo"\nlog = "{log or f"sqlite:///{directory}/syncpoint.db"}"\n'
         path.write_text("\n".join([head, *tables]))
         return path
 
@@ -188,27 +188,24 @@ class Stage(msgspec.Struct):
 
 @contextmanager
 def set_stage(*, with_topic: bool = True) -> Iterator[Stage]:
-    """Two servers with a database and its accounts each, and a broker if there can be one.
-
-    All are gone at the end of the block.
-    """
+    """Run two servers with their accounts, and a broker if possible, during the block."""
     with ExitStack() as stack:
         brokers = Brokers()
         stack.callback(brokers.close)
         starter = stack.enter_context(ThreadPoolExecutor(1))
         starting = starter.submit(brokers.start) if with_topic else None
         first, second = stack.enter_context(two_servers())
-        stage = Stage(
+        env = Stage(
             Database("accounts", first, first.create_database("accounts")),
             Database("ledger", second, second.create_database("ledger")),
             None,
             "",
         )
-        for database in stage.databases:
+        for database in env.databases:
             database.create()
         if starting is not None:
             try:
-                stage.topic = Topic(starting.result())
+                env.topic = Topic(starting.result())
             except ConfigurationError as error:
-                stage.why_no_topic = str(error)
-        yield stage
+                env.why_no_topic = str(error)
+        yield env

@@ -1,4 +1,4 @@
-"""The topic of the story, and what can be seen of it from outside."""
+"""The demo's Kafka topic, as a consumer sees it."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from syncpoint.participants.kafka.location import Location
 
 NAME = "transfers"
 BY_HAND = "transfers-by-hand"
-"""The transactional id of the program that is written by hand."""
+"""The transactional id of the hand-written program."""
 SETTLE_SECONDS_MAX = 10.0
 
 
 class Seen(msgspec.Struct):
-    """What a reader of committed records gets, and what keeps it from the rest.
+    """State of the topic for a read-committed consumer.
 
-    `waiting` counts the offsets behind the first open transaction, `is_open` the transactional ids.
+    Attributes:
+        records: The number of visible records.
+        blocked_offsets: The number of offsets from the first open transaction onwards.
+        open_transactions: The transactional ids with an open transaction.
     """
 
     records: int
@@ -34,39 +37,39 @@ class Seen(msgspec.Struct):
 
 
 class Topic:
-    """One topic with one partition on brokers that run."""
+    """A single-partition topic, created on running brokers."""
 
     def __init__(self, brokers: Brokers) -> None:
         self.servers = brokers.bootstrap_servers
         brokers.create_topic(NAME)
 
     def look(self) -> Seen:
-        """All of it as it is now."""
+        """Return the topic's current contents."""
         return asyncio.run(self._look())
 
     def settle(self) -> Seen:
-        """As it is once nothing is open any more, or after a while.
+        """Return the contents once no transaction is open, or after `SETTLE_TIMEOUT`.
 
-        Brokers answer a commit when it is decided; readers see it a moment later.
+        Brokers acknowledge a commit when it is decided; consumers see it a moment later.
         """
-        give_up = time.monotonic() + SETTLE_SECONDS_MAX
+        deadline = time.monotonic() + SETTLE_SECONDS_MAX
         while True:
-            seen = self.look()
-            if not (seen.waiting or seen.is_open) or time.monotonic() > give_up:
-                return seen
+            contents = self.look()
+            if not (contents.waiting or contents.is_open) or time.monotonic() > deadline:
+                return contents
 
     def start_again_by_hand(self) -> None:
-        """What the program written by hand does first when it is started once more."""
+        """Start the hand-written program's producer again, which aborts its open transaction."""
         asyncio.run(self._start_again())
 
     async def _look(self) -> Seen:
         async with self._reader("read_uncommitted") as all_records:
             written = await _end(all_records)
-        async with self._reader("read_committed") as reader:
-            end, records = await _end(reader), 0
-            (partition,) = reader.assignment()
-            while await reader.position(partition) < end:
-                batches = await reader.getmany(timeout_ms=100)
+        async with self._reader("read_committed") as consumer:
+            end, records = await _end(consumer), 0
+            (partition,) = consumer.assignment()
+            while await consumer.position(partition) < end:
+                batches = await consumer.getmany(timeout_ms=100)
                 records += sum(len(batch) for batch in batches.values())
         return Seen(records, written - end, await self._open_transactions())
 
@@ -74,12 +77,12 @@ class Topic:
         cluster = Cluster("events", Location.of("events", self.servers))
         try:
             await cluster.open()
-            answers = await cluster.ask_every_broker(
+            responses = await cluster.ask_every_broker(
                 lambda: messages.list_transactions(["Ongoing"])
             )
         finally:
             await cluster.close()
-        return [str(each[0]) for answer in answers for each in answer.transaction_states]
+        return [str(state[0]) for response in responses for state in response.transaction_states]
 
     async def _start_again(self) -> None:
         producer = AIOKafkaProducer(bootstrap_servers=self.servers, transactional_id=BY_HAND)
@@ -90,7 +93,7 @@ class Topic:
 
     @asynccontextmanager
     async def _reader(self, isolation_level: str) -> AsyncIterator[Any]:
-        reader = AIOKafkaConsumer(
+        consumer = AIOKafkaConsumer(
             NAME,
             bootstrap_servers=self.servers,
             isolation_level=isolation_level,
@@ -98,13 +101,13 @@ class Topic:
             fetch_max_wait_ms=50,
         )
         try:
-            await reader.start()
-            yield reader
+            await consumer.start()
+            yield consumer
         finally:
-            await reader.stop()
+            await consumer.stop()
 
 
-async def _end(reader: Any) -> int:
-    """The offset at which the topic ends for this reader."""
-    (end,) = (await reader.end_offsets(list(reader.assignment()))).values()
+async def _end(consumer: Any) -> int:
+    """Return the topic's end offset at this consumer's isolation level."""
+    (end,) = (await consumer.end_offsets(list(consumer.assignment()))).values()
     return int(end)

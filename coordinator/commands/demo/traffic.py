@@ -1,4 +1,4 @@
-"""Many transfers at once, in both directions, always the same ones."""
+"""A deterministic stream of concurrent transfers in both directions."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ SEED = 1
 
 
 async def run_traffic(config: Path, transfers: int, advance: Callable[[], None]) -> float:
-    """Make the transfers and return the seconds they took; `advance` is called after each."""
+    """Run the transfers, calling `advance` after each, and return the elapsed seconds."""
     coordinator, transfer = open_service(config)
-    some = islice(orders(), transfers)
+    pending = islice(orders(), transfers)
 
     async def work() -> None:
-        for source, target, amount in some:
+        for source, target, amount in pending:
             await transfer(source, target, amount)
             advance()
 
     loop = asyncio.get_running_loop()
     async with coordinator:
-        began = loop.time()
+        started = loop.time()
         async with asyncio.TaskGroup() as workers:
             for _ in range(AT_ONCE):
                 workers.create_task(work())
-        return loop.time() - began
+        return loop.time() - started
 
 
 async def transfer_once(config: Path, account: int, amount: int) -> float:
-    """One transfer, and the seconds it took."""
+    """Run one transfer and return the elapsed seconds."""
     coordinator, transfer = open_service(config)
     loop = asyncio.get_running_loop()
     async with coordinator:
-        began = loop.time()
+        started = loop.time()
         await transfer(account, account, amount)
-        return loop.time() - began
+        return loop.time() - started
 
 
 def orders() -> Iterator[tuple[int, int, int]]:
-    """Who pays whom how much, without end; a negative amount goes the other way."""
-    numbers = random.Random(SEED)
+    """Yield (source, target, amount) indefinitely. A negative amount reverses the direction."""
+    rng = random.Random(SEED)
     while True:
-        amount = numbers.randint(1, AMOUNT_MAX) * numbers.choice((1, -1))
-        yield numbers.randint(1, ACCOUNTS), numbers.randint(1, ACCOUNTS), amount
+        amount = rng.randint(1, AMOUNT_MAX) * rng.choice((1, -1))
+        yield rng.randint(1, ACCOUNTS), rng.randint(1, ACCOUNTS), amount

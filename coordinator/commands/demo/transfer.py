@@ -1,10 +1,8 @@
-"""The same transfer with Syncpoint: the service of the story, and the program that is killed.
+"""The demo's transfer service, written with Syncpoint.
 
-As a program it reads `syncpoint.toml`, makes one transfer, and stops where it is told to: between
-the two commits, or before the decision. The crash points are those of
-`coordinator.runtime.failpoint`; for a crash between the commits all but the first are held back
-until the first has been answered, as a slow network does. Without that they are on their way at
-once.
+As a child process, it reads `syncpoint.toml`, starts one transfer and stops at the given failpoint:
+between the commits, or before the decision. Commits are normally sent in parallel, so for a crash
+between them all but the first are held back, as a slow network would do.
 """
 
 from __future__ import annotations
@@ -32,31 +30,31 @@ Transfer = Callable[[int, int, int], Awaitable[None]]
 
 
 class SlowPostgreSQL(PostgreSQL):
-    """A database whose COMMIT PREPARED never gets there."""
+    """PostgreSQL participant that never sends COMMIT PREPARED."""
 
     async def commit(self, branch: Branch) -> Ending:
         await asyncio.Event().wait()
         return await super().commit(branch)
 
     def commit_at_once(self, branch: Branch) -> None:
-        """By `commit`, always."""
+        """Disable the fast path, so that `commit` is always used."""
 
 
 class SlowKafka(Kafka):
-    """Brokers that the commit never gets to."""
+    """Kafka participant that never sends its commit."""
 
     async def commit(self, branch: Branch) -> Ending:
         await asyncio.Event().wait()
         return await super().commit(branch)
 
     def commit_at_once(self, branch: Branch) -> None:
-        """By `commit`, always."""
+        """Disable the fast path, so that `commit` is always used."""
 
 
 def make_service(
     coordinator: Coordinator, accounts: PostgreSQL, ledger: PostgreSQL, events: Kafka | None
 ) -> Transfer:
-    """The whole of what a service author writes."""
+    """Define the transfer as a service author would."""
 
     @coordinator.transactional(timeout=30)
     async def transfer(source: int, target: int, amount: int) -> None:
@@ -73,16 +71,18 @@ def make_service(
 def open_service(path: Path, *, slow: bool = False) -> tuple[Coordinator, Transfer]:
     """Build the service from the configuration file that `syncpoint recover` reads too.
 
-    `slow` holds back every commit but that of accounts, for ever.
+    `slow` blocks every commit indefinitely, except that of accounts.
     """
-    read = config.load(path)
-    options = {each.name: each.options for each in read.participants}
-    second, topic = (SlowPostgreSQL, SlowKafka) if slow else (PostgreSQL, Kafka)
+    parsed = config.load(path)
+    options = {participant.name: participant.options for participant in parsed.participants}
+    ledger_class, kafka_class = (SlowPostgreSQL, SlowKafka) if slow else (PostgreSQL, Kafka)
     accounts = PostgreSQL("accounts", lock_timeout=LOCK_TIMEOUT_SECONDS, **options["accounts"])
-    ledger = second("ledger", lock_timeout=LOCK_TIMEOUT_SECONDS, **options["ledger"])
-    events = topic("events", **options["events"]) if "events" in options else None
-    participants = [each for each in (accounts, ledger, events) if each is not None]
-    coordinator = Coordinator(read.log, cluster=read.cluster, participants=participants)
+    ledger = ledger_class("ledger", lock_timeout=LOCK_TIMEOUT_SECONDS, **options["ledger"])
+    events = kafka_class("events", **options["events"]) if "events" in options else None
+    participants = [
+        participant for participant in (accounts, ledger, events) if participant is not None
+    ]
+    coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=participants)
     return coordinator, make_service(coordinator, accounts, ledger, events)
 
 

@@ -1,7 +1,7 @@
-"""`syncpoint demo --cluster`: nobody is needed, whoever is killed.
+"""`syncpoint demo --cluster`: automatic recovery, whichever process is killed.
 
-`story` kills one after the other and tells what came of it; `programs` are the coordinators and the
-service as processes, `load` is that service, `watching` looks at all of it from outside.
+`scenario` kills each component in turn and reports the effect. `processes` runs the coordinators
+and the service, `load` is that service, and `monitor` observes the cluster.
 """
 
 from __future__ import annotations

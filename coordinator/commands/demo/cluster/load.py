@@ -1,7 +1,6 @@
-"""The service of the cluster's story: transfers without end, until SIGTERM.
+"""Child process of the cluster demo: runs transfers until SIGTERM.
 
-It prints how many were committed, again and again. What fails while somebody is away is what its
-callers would see; it goes on with the next one.
+It periodically prints the number of commits. A transfer that fails during an outage is dropped.
 """
 
 from __future__ import annotations
@@ -21,25 +20,25 @@ PAUSE_SECONDS = 0.05
 
 async def _work(config: Path) -> None:
     coordinator, transfer = open_service(config)
-    ordered, stop, committed = orders(), asyncio.Event(), 0
+    transfers, stop, committed = orders(), asyncio.Event(), 0
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
     async def client() -> None:
         nonlocal committed
         while not stop.is_set():
             try:
-                await transfer(*next(ordered))
+                await transfer(*next(transfers))
                 committed += 1
             except TransactionError:
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def tell() -> None:
+    async def report_progress() -> None:
         while not stop.is_set():
             print(committed, flush=True)
             await asyncio.sleep(TELLING_SECONDS)
 
     async with coordinator, asyncio.TaskGroup() as tasks:
-        tasks.create_task(tell())
+        tasks.create_task(report_progress())
         for _ in range(AT_ONCE):
             tasks.create_task(client())
     print(committed, flush=True)

@@ -1,4 +1,4 @@
-"""The coordinators and the service of the cluster's story, each a process that can be killed."""
+"""The cluster demo's coordinators and service, each as a process that can be killed."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _ANSWER_SECONDS_MAX = 5.0
 
 
 class Program(Server):
-    """One of `Coordinators`, or the service."""
+    """One coordinator process, or the service process."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether a coordinator says that it recovers what crashes leave."""
+        """True if the coordinator's `/readyz` reports that recovery is running."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_ANSWER_SECONDS_MAX)
         with suppress(OSError, http.client.HTTPException):
             try:
@@ -34,9 +34,9 @@ class Program(Server):
 
     @property
     def committed(self) -> int:
-        """How many transfers the service has told of since it was started."""
-        whole = self.log_tail().rpartition("\n")[0].split()
-        return int(whole[-1]) if whole and whole[-1].isdigit() else 0
+        """The number of commits that the service has reported since it started."""
+        tokens = self.log_tail().rpartition("\n")[0].split()
+        return int(tokens[-1]) if tokens and tokens[-1].isdigit() else 0
 
 
 class Programs(Servers[Program]):
@@ -47,7 +47,7 @@ class Programs(Servers[Program]):
         self._config = str(config)
 
     def prepare(self) -> None:
-        """Python runs already."""
+        """Do nothing: Python needs no installation."""
 
     def _lay_out(self) -> None:
         for program, port in zip(self.each, free_ports(len(self.each)), strict=True):
@@ -55,12 +55,12 @@ class Programs(Servers[Program]):
 
     @abstractmethod
     def _is_ready(self, server: Program) -> bool:
-        """Whether it does its work."""
+        """Return whether the process is ready."""
 
-    def _wait_until_ready(self, servers: Sequence[Program], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[Program], deadline: float) -> None:
         for server in servers:
             while not self._is_ready(server):
-                if not server.is_running or time.monotonic() > give_up:
+                if not server.is_running or time.monotonic() > deadline:
                     raise ConfigurationError(
                         f"{self._name} {server.number} did not start: {server.complaint()}"
                     )
@@ -68,7 +68,7 @@ class Programs(Servers[Program]):
 
 
 class Coordinators(Programs):
-    """So many `syncpoint serve`."""
+    """A group of `syncpoint serve` processes."""
 
     def __init__(self, count: int, config: Path) -> None:
         super().__init__("coordinator", count, config)
@@ -82,7 +82,7 @@ class Coordinators(Programs):
 
 
 class Service(Programs):
-    """One process that makes transfers as long as it lives."""
+    """The process that runs transfers continuously."""
 
     def __init__(self, config: Path) -> None:
         super().__init__("service", 1, config)

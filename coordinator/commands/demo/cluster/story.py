@@ -1,6 +1,6 @@
-"""The story of the cluster: a coordinator, etcd's leader and the service are killed in turn.
+"""The cluster demo: kill a coordinator, etcd's leader and the service in turn.
 
-Everything is counted at the end; what does not come out as told ends it with exit code 1.
+The balances are verified at the end. An unexpected result ends the demo with exit code 1.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ COORDINATORS = NODES = 3
 CALM_SECONDS = 3.0
 STOP_SECONDS_MAX = 10.0
 STOPPED_SECONDS = 0.05
-"""So long what a stopped service has sent may still be under way."""
+"""Seconds for which the requests of a paused service may still be in flight."""
 
 
 def run() -> int:
-    """Tell the story; 0 if all of it was true, 1 if not."""
-    narrator = Narrator(results())
-    return told(narrator, lambda: _tell(narrator))
+    """Run the demo; return 0 if every result was as expected, otherwise 1."""
+    reporter = Narrator(results())
+    return told(reporter, lambda: _tell(reporter))
 
 
 class Cluster(msgspec.Struct):
-    """All that runs, and who watches it."""
+    """The demo's running components and their monitor."""
 
     stage: Stage
     etcd: EmbeddedEtcd
@@ -46,119 +46,125 @@ class Cluster(msgspec.Struct):
     watcher: Watcher
 
 
-def _tell(narrator: Narrator) -> None:
-    narrator.title("Syncpoint: recovery by itself")
-    narrator.say(
-        """Three etcd keep the decisions, and three coordinators end what others leave behind.
-        Any of them may die, and so may the service, in the middle of its transfers."""
+def _tell(reporter: Narrator) -> None:
+    reporter.title("Syncpoint: recovery by itself")
+    reporter.say(
+        "Three etcd nodes store the decisions, and three coordinators recover abandoned "
+        "transactions. Any of them may die, and so may the service, in the middle of its "
+        "transfers."
     )
-    narrator.chapter("Real servers")
+    reporter.chapter("Real servers")
     with ExitStack() as stack:
-        cluster = _start(narrator, stack)
-        narrator.chapter("Transfers, and kill -9")
-        watcher = cluster.watcher
-        watcher.head()
-        watcher.begin()
-        watcher.watch(CALM_SECONDS)
+        cluster = _start(reporter, stack)
+        reporter.chapter("Transfers, and kill -9")
+        monitor = cluster.watcher
+        monitor.head()
+        monitor.begin()
+        monitor.watch(CALM_SECONDS)
         rows = [
-            ("nobody", watcher.watched),
-            ("a coordinator", _kill_a_coordinator(narrator, cluster)),
-            ("etcd's leader", _kill_the_leader(narrator, cluster)),
-            ("the service", _kill_the_service(narrator, cluster)),
+            ("(baseline)", monitor.watched),
+            ("a coordinator", _kill_a_coordinator(reporter, cluster)),
+            ("etcd's leader", _kill_the_leader(reporter, cluster)),
+            ("the service", _kill_the_service(reporter, cluster)),
         ]
-        narrator.chapter("What was found")
-        _count(narrator, cluster, rows)
+        reporter.chapter("Summary of the crashes")
+        _count(reporter, cluster, rows)
 
 
-def _start(narrator: Narrator, stack: ExitStack) -> Cluster:
-    began = time.monotonic()
+def _start(reporter: Narrator, stack: ExitStack) -> Cluster:
+    started = time.monotonic()
     etcd = EmbeddedEtcd(NODES)
     stack.callback(etcd.close)
     starting = stack.enter_context(ThreadPoolExecutor(1)).submit(etcd.start)
-    stage = stack.enter_context(set_stage(with_topic=False))
+    env = stack.enter_context(set_stage(with_topic=False))
     starting.result()
-    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-demo-"))
-    config = stage.write_config(Path(folder), log=etcd.url())
+    directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-demo-"))
+    config = env.write_config(Path(directory), log=etcd.url())
     coordinators = stack.enter_context(Coordinators(COORDINATORS, config))
     service = stack.enter_context(Service(config))
-    narrator.say(
-        f"""Started two PostgreSQL {stage.version} servers, {NODES} etcd, {COORDINATORS}
-        coordinators (syncpoint serve) and a service in {time.monotonic() - began:.1f} s."""
+    reporter.say(
+        f"""Started two PostgreSQL {env.version} servers, {NODES} etcd, {COORDINATORS}
+        coordinators (syncpoint serve) and a service in {time.monotonic() - started:.1f} s."""
     )
     for program in coordinators.each:
-        narrator.good(f"coordinator {program.number}: http://{program.address}/readyz")
-    narrator.say(f"All the money in both databases together: {stage.expected_money:,}.")
-    watcher = Watcher(narrator, stage, etcd, coordinators, service)
-    return Cluster(stage, etcd, coordinators, service, watcher)
+        reporter.good(f"coordinator {program.number}: http://{program.address}/readyz")
+    reporter.say(f"Total balance of both databases: {env.expected_money:,}.")
+    monitor = Watcher(reporter, env, etcd, coordinators, service)
+    return Cluster(env, etcd, coordinators, service, monitor)
 
 
-def _kill_a_coordinator(narrator: Narrator, cluster: Cluster) -> Watched:
-    return _kill(narrator, cluster, cluster.coordinators[0], "coordinator 1", lambda: True)
+def _kill_a_coordinator(reporter: Narrator, cluster: Cluster) -> Watched:
+    return _kill(reporter, cluster, cluster.coordinators[0], "coordinator 1", lambda: True)
 
 
-def _kill_the_leader(narrator: Narrator, cluster: Cluster) -> Watched:
+def _kill_the_leader(reporter: Narrator, cluster: Cluster) -> Watched:
     leader = cluster.etcd.leader()
     before = cluster.watcher.committed
 
-    def goes_on() -> bool:
+    def has_resumed() -> bool:
         return cluster.watcher.committed > before
 
-    return _kill(narrator, cluster, leader, f"etcd number {leader.number}, which leads", goes_on)
+    return _kill(reporter, cluster, leader, f"etcd number {leader.number}, the leader", has_resumed)
 
 
-def _kill_the_service(narrator: Narrator, cluster: Cluster) -> Watched:
+def _kill_the_service(reporter: Narrator, cluster: Cluster) -> Watched:
     def all_ended() -> bool:
         return cluster.stage.in_doubt()[0] == 0
 
-    _stop_with_votes(narrator, cluster)
-    return _kill(narrator, cluster, cluster.service[0], "the service", all_ended)
+    _stop_with_votes(reporter, cluster)
+    return _kill(reporter, cluster, cluster.service[0], "the service", all_ended)
 
 
-def _stop_with_votes(narrator: Narrator, cluster: Cluster) -> None:
-    """Stop the service in a moment in which branches of it are prepared."""
-    give_up = time.monotonic() + STOP_SECONDS_MAX
+def _stop_with_votes(reporter: Narrator, cluster: Cluster) -> None:
+    """Pause the service while it has prepared branches."""
+    deadline = time.monotonic() + STOP_SECONDS_MAX
     while True:
         cluster.service.pause()
         time.sleep(STOPPED_SECONDS)
         if cluster.stage.in_doubt()[0]:
             return
         cluster.service.resume()
-        narrator.expect(time.monotonic() < give_up, "no branch of the service is ever prepared")
+        reporter.expect(time.monotonic() < deadline, "no branch of the service is ever prepared")
         time.sleep(STOPPED_SECONDS)
 
 
 def _kill(
-    narrator: Narrator, cluster: Cluster, victim: Server, name: str, is_well: Callable[[], bool]
+    reporter: Narrator,
+    cluster: Cluster,
+    victim: Server,
+    name: str,
+    has_recovered: Callable[[], bool],
 ) -> Watched:
-    """Kill it, look on until all is well without it, start it again, and look on."""
-    watcher = cluster.watcher
-    watched = watcher.begin()
-    narrator.bad(f"kill -9: {name}")
+    """Kill `victim`, wait until the cluster has recovered without it, and restart it."""
+    monitor = cluster.watcher
+    stats = monitor.begin()
+    reporter.bad(f"kill -9: {name}")
     victim.kill()
-    watcher.watch(CALM_SECONDS)
-    watcher.until(is_well, f"recovery without {name}")
+    monitor.watch(CALM_SECONDS)
+    monitor.until(has_recovered, f"recovery without {name}")
     with ThreadPoolExecutor(1) as starter:
         started = starter.submit(victim.start)
-        watcher.until(started.done, f"another start of {name}")
+        monitor.until(started.done, f"another start of {name}")
         started.result()
-    narrator.good(f"started again: {name.partition(',')[0]}")
-    watcher.watch(CALM_SECONDS)
-    return watched
+    reporter.good(f"started again: {name.partition(',')[0]}")
+    monitor.watch(CALM_SECONDS)
+    return stats
 
 
-def _count(narrator: Narrator, cluster: Cluster, rows: list[tuple[str, Watched]]) -> None:
+def _count(reporter: Narrator, cluster: Cluster, rows: list[tuple[str, Watched]]) -> None:
     cluster.service.stop()
-    stage = cluster.stage
-    cluster.watcher.until(lambda: stage.in_doubt()[0] == 0, "the end of the last transfers")
-    scene = stage.look()
-    narrator.expect(scene.money == stage.expected_money, f"the money is {scene.money:,} now")
-    narrator.expect(not scene.branches, f"in doubt: {scene.branches}")
+    env = cluster.stage
+    cluster.watcher.until(lambda: env.in_doubt()[0] == 0, "the end of the last transfers")
+    snapshot = env.look()
+    reporter.expect(snapshot.money == env.expected_money, f"the money is {snapshot.money:,} now")
+    reporter.expect(not snapshot.branches, f"in doubt: {snapshot.branches}")
     columns = ["longest without a transfer", "longest in doubt"]
     cells: list[tuple[str, ...]] = [
-        (who, f"{each.longest_pause:.1f} s", f"{each.longest_in_doubt:.1f} s") for who, each in rows
+        (label, f"{stats.longest_pause:.1f} s", f"{stats.longest_in_doubt:.1f} s")
+        for label, stats in rows
     ]
-    narrator.table(comparison("Killed with kill -9", columns, cells))
-    narrator.good(
-        f"""{cluster.watcher.committed:,} transfers. All the money together: {scene.money:,}.
-        Nothing is left in doubt. The only work by hand was to start the service again."""
+    reporter.table(comparison("Killed with kill -9", columns, cells))
+    reporter.good(
+        f"{cluster.watcher.committed:,} transfers. Total balance: {snapshot.money:,}. Nothing is "
+        "left in doubt. The only manual work was to restart the service."
     )
