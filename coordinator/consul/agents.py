@@ -114,10 +114,10 @@ class Agents:
     Bound to the event loop on which it is first used.
     """
 
-    def __init__(self, place: ConsulPlace) -> None:
-        self._agents = [_Agent(endpoint) for endpoint in place.endpoints]
-        self._tls = tls_context(place)
-        self._token = (place.password or "").strip()
+    def __init__(self, url: ConsulPlace) -> None:
+        self._agents = [_Agent(endpoint) for endpoint in url.endpoints]
+        self._tls = tls_context(url)
+        self._token = (url.password or "").strip()
         if not (self._token.isascii() and self._token.isprintable()):
             raise ConfigurationError(
                 "the token in the URL of Consul has characters other than printable ASCII: write "
@@ -157,13 +157,15 @@ class Agents:
                     f"all {MAX_CONNECTIONS} connections to Consul at {self._agents[0].endpoint} "
                     f"were busy for {seconds:.3g} s"
                 ) from error
-            why = one_line(error) or f"no answer within {seconds:.3g} s"
+            reason = one_line(error) or f"no answer within {seconds:.3g} s"
             if isinstance(error, ssl.SSLError) and is_misconfigured(error):
-                agent.is_misconfigured, why = True, explain_tls_error(ConsulPlace, error)
+                agent.is_misconfigured, reason = True, explain_tls_error(ConsulPlace, error)
                 if all(other.is_misconfigured for other in self._agents):
-                    message = f"no TLS with Consul at {agent.endpoint}: {why}"
+                    message = f"TLS handshake with Consul at {agent.endpoint} failed: {reason}"
                     raise ConfigurationError(message) from error
-            raise LogUnavailable(f"Consul at {agent.endpoint} cannot be reached: {why}") from error
+            raise LogUnavailable(
+                f"Consul at {agent.endpoint} cannot be reached: {reason}"
+            ) from error
 
     async def _send(self, agent: _Agent, method: str, target: str, body: bytes) -> Response:
         headers = [(b"Host", agent.endpoint.encode()), (b"Content-Length", b"%d" % len(body))]
@@ -197,7 +199,7 @@ class Agents:
         return response
 
     def _leave_if_silent(self, agent: _Agent) -> None:
-        """Demote an agent that answers nothing, and free the connections that wait for it."""
+        """Demote an unresponsive agent, and close the connections that wait for it."""
         since = agent.unanswered_since
         is_silent = since is not None and self._loop.time() - since >= _SILENT_SECONDS
         if is_silent and len(self._agents) > 1:

@@ -1,6 +1,6 @@
-"""Consul as a store of keys, over its HTTP interface.
+"""A key-value store in Consul, accessed through its HTTP API.
 
-Reads and writes are its transactions, of up to 64 operations.
+Reads and writes use Consul transactions of up to 64 operations.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ if TYPE_CHECKING:
     from syncpoint.coordinator.consul.agents import Agents, Response
 
 OPERATIONS_MOST = 64
-"""Of a transaction; later versions take more."""
+"""Maximum number of operations in a transaction. Later Consul versions allow more."""
 MAX_STEPS = 32
-"""Steps in progress at one time: enough to keep all connections busy."""
+"""Enough concurrent transactions to keep all connections busy."""
 _RULE = 'key_prefix "{prefix}" {{ policy = "write" }}'
 
 
 class Consul(ChunkedStore):
-    """The port `KeyStore`. Requests go to the agent that answered last."""
+    """A `KeyValueStore` in Consul. Requests go to the agent that responded last."""
 
     place: ConsulPlace
     limits = Limits(operations=OPERATIONS_MOST, each_counts=True, bytes=250_000, steps=2)
 
-    def __init__(self, place: ConsulPlace, *, request_seconds: float | None = None) -> None:
-        super().__init__(place, request_seconds=request_seconds)
-        self._names = Names(place.prefix)
+    def __init__(self, url: ConsulPlace, *, request_seconds: float | None = None) -> None:
+        super().__init__(url, request_seconds=request_seconds)
+        self._names = Names(url.prefix)
         self._buckets = BucketReader(self._names, self._list, self._read)
         self._agents: Agents | None = None
         self._process = 0
@@ -74,21 +74,21 @@ class Consul(ChunkedStore):
             await asyncio.sleep(0)  # transports release their sockets in the next iteration
 
     async def perform(
-        self, step: Conditional, *, adds: bool = False, seconds: float | None = None
+        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
     ) -> Performed:
-        # A step waits here and not within its attempt. Otherwise, in a burst, every attempt would
-        # expire between its read and its write, and no step would complete.
-        clock, steps = asyncio.get_running_loop().time, self._steps
-        until = clock() + (self._seconds if seconds is None else seconds)
+        # A transaction queues here and not within its attempt. Otherwise, in a burst, every attempt
+        # would expire between its read and its write, and none would complete.
+        clock, slots = asyncio.get_running_loop().time, self._steps
+        deadline = clock() + (self._seconds if seconds is None else seconds)
         try:
-            async with asyncio.timeout_at(until):
-                await steps.acquire()
+            async with asyncio.timeout_at(deadline):
+                await slots.acquire()
         except TimeoutError as error:
             raise LogUnavailable(f"{self.place} did not answer earlier requests in time") from error
         try:
-            return await super().perform(step, adds=adds, seconds=until - clock())
+            return await super().perform(txn, adds=adds, seconds=deadline - clock())
         finally:
-            steps.release()
+            slots.release()
 
     async def _see_rights(self, seconds: float) -> None:
         """Verify that the server is Consul, and that the token may write."""
@@ -97,21 +97,21 @@ class Consul(ChunkedStore):
 
     # Reading.
 
-    async def _look(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _look(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
         narrow: list[str] = []
         wide: list[tuple[Range, int]] = []
         seen: dict[bytes, Seen] = {}
-        for each, read in plan_reads(found).items():
-            if self._names.of_range(*each) == self._names.root:
+        for key_range, read in plan_reads(access).items():
+            if self._names.of_range(*key_range) == self._names.root:
                 seen |= await self._look_for_any(seconds)
-            elif not self._names.spans_buckets(*each):
-                narrow.append(self._names.of_range(*each))
+            elif not self._names.spans_buckets(*key_range):
+                narrow.append(self._names.of_range(*key_range))
             else:
-                wide.append((each, read.limit))
-        trees = [*(self._names.name(key) for key in sorted(found.keys)), *narrow]
+                wide.append((key_range, read.limit))
+        trees = [*(self._names.name(key) for key in sorted(access.keys)), *narrow]
         entries = await self._read(trees, seconds)
-        for each, limit in wide:
-            entries |= await self._buckets.read(each, limit, seconds)
+        for key_range, limit in wide:
+            entries |= await self._buckets.read(key_range, limit, seconds)
         for name, entry in entries.items():
             if not self._names.is_ours(name):
                 continue
@@ -122,29 +122,31 @@ class Consul(ChunkedStore):
         return seen
 
     async def _look_for_any(self, seconds: float) -> dict[bytes, Seen]:
-        """Whether the prefix is in use, by anybody: what stands right below it."""
+        """List the entries directly below the prefix, to show whether any client uses it."""
         keys = [name.encode() for name in await self._list(self._names.root, seconds)]
         return {key: Seen(Pair(key, b"", 1, 1, 1), 1) for key in keys}
 
-    async def _list(self, folder: str, seconds: float) -> list[str]:
-        """The names and folders in a folder."""
-        path = f"/kv/{quote(folder)}?keys&separator=/&consistent"
+    async def _list(self, directory: str, seconds: float) -> list[str]:
+        """List the keys and subdirectories directly in a directory."""
+        path = f"/kv/{quote(directory)}?keys&separator=/&consistent"
         listed = await self._ask("GET", path, None, seconds)
-        if listed in (None, b"[]") and folder.startswith(self._names.root):
-            await self._transact(self._probe_access([folder]), seconds)
+        if listed in (None, b"[]") and directory.startswith(self._names.root):
+            await self._transact(self._probe_access([directory]), seconds)
         return msgspec.json.decode(listed, type=list[str]) if listed else []
 
     async def _read(self, trees: Sequence[str], seconds: float) -> dict[str, Any]:
-        """All entries whose names begin so, by their names; up to the limit at one moment."""
-        found: dict[str, Any] = {}
+        """Return the entries with these name prefixes. Each `MAX_OPERATIONS` share a snapshot."""
+        entries: dict[str, Any] = {}
         reads = [_operation("get-tree", tree) for tree in dict.fromkeys(trees)]
         reads += self._probe_access(trees)
-        for at in range(0, len(reads), OPERATIONS_MOST):
-            done = await self._transact(reads[at : at + OPERATIONS_MOST], seconds, "?consistent")
-            if done is None:
+        for offset in range(0, len(reads), OPERATIONS_MOST):
+            results = await self._transact(
+                reads[offset : offset + OPERATIONS_MOST], seconds, "?consistent"
+            )
+            if results is None:
                 raise LogUnavailable(f"Consul rejected a read below {self._names.root}")
-            found |= {each["KV"]["Key"]: each["KV"] for each in done}
-        return found
+            entries |= {result["KV"]["Key"]: result["KV"] for result in results}
+        return entries
 
     def _probe_access(self, names: Iterable[str]) -> list[dict[str, Any]]:
         """Return checks that fail only if the token has no access to the tables of these names.
@@ -165,70 +167,72 @@ class Consul(ChunkedStore):
     ) -> int | None:
         operations, presence_checks = [], []
         for key, seen in unchanged.items():
-            name, mark = self._names.name(key), 0 if seen is None else seen.mark
+            name, cas_index = self._names.name(key), 0 if seen is None else seen.mark
             if key not in changed:
-                check = {"Index": mark} if mark else {}
-                verb = "check-index" if mark else "check-not-exists"
+                check = {"Index": cas_index} if cas_index else {}
+                verb = "check-index" if cas_index else "check-not-exists"
                 operations.append(_operation(verb, name, **check))
             elif (pair := changed[key]) is None:
-                operations.append(_operation("delete-cas", name, Index=mark))
-                if mark:
-                    presence_checks.append(_operation("check-index", name, Index=mark))
+                operations.append(_operation("delete-cas", name, Index=cas_index))
+                if cas_index:
+                    presence_checks.append(_operation("check-index", name, Index=cas_index))
             else:
                 value = base64.b64encode(pair.value).decode()
                 # Consul keeps the index of a key that is rewritten unchanged, as heartbeats are.
                 # The former index makes the flags, and so the entry, differ on every write.
-                operations.append(_operation("cas", name, Index=mark, Value=value, Flags=mark))
+                operations.append(
+                    _operation("cas", name, Index=cas_index, Value=value, Flags=cas_index)
+                )
         # delete-cas accepts a key that is already gone. That only repeats a deletion, unless the
         # transaction also writes: then such keys are checked too, as far as the limit allows.
         if any(pair is not None for pair in changed.values()):
             operations[:0] = presence_checks[: max(OPERATIONS_MOST - len(operations), 0)]
-        done = await self._transact(operations, seconds)
-        if done is None:
+        results = await self._transact(operations, seconds)
+        if results is None:
             return None
-        return max((each["KV"]["ModifyIndex"] for each in done), default=1)
+        return max((result["KV"]["ModifyIndex"] for result in results), default=1)
 
     async def _write_part(self, name: str, value: bytes, seconds: float) -> None:
         await self._ask("PUT", f"/kv/{quote(self._part(name))}", value, seconds)
 
     async def _read_part(self, name: str, seconds: float) -> bytes:
         path = f"/kv/{quote(self._part(name))}?raw&consistent"
-        found = await self._ask("GET", path, None, seconds)
-        return found or b""
+        body = await self._ask("GET", path, None, seconds)
+        return body or b""
 
     async def _list_parts(self, seconds: float) -> list[str]:
-        folder = self._part("")
-        return [name.removeprefix(folder) for name in await self._list(folder, seconds)]
+        directory = self._part("")
+        return [name.removeprefix(directory) for name in await self._list(directory, seconds)]
 
     async def _delete_parts(self, names: Sequence[str], seconds: float) -> None:
-        for at in range(0, len(names), OPERATIONS_MOST):
-            parts = map(self._part, names[at : at + OPERATIONS_MOST])
+        for offset in range(0, len(names), OPERATIONS_MOST):
+            parts = map(self._part, names[offset : offset + OPERATIONS_MOST])
             await self._transact([_operation("delete", part) for part in parts], seconds)
 
     def _part(self, name: str) -> str:
         return f"{self.place.prefix}-parts/{name}"
 
-    # Its servers.
+    # Cluster information.
 
     async def servers(self) -> list[str]:
-        """The inner addresses of those that hold the keys."""
-        found = await self._ask("GET", "/status/peers", None, self._seconds)
-        return msgspec.json.decode(found, type=list[str])
+        """Return the Raft addresses of the Consul servers."""
+        body = await self._ask("GET", "/status/peers", None, self._seconds)
+        return msgspec.json.decode(body, type=list[str])
 
     async def agent(self) -> dict[str, Any] | None:
-        """What the agent says of itself; None if this token may not ask."""
+        """Return the agent's description of itself, or None if the token may not read it."""
         try:
-            found = await self._ask("GET", "/agent/self", None, self._seconds)
+            body = await self._ask("GET", "/agent/self", None, self._seconds)
         except ConfigurationError:
             return None
-        return msgspec.json.decode(found, type=dict[str, Any])
+        return msgspec.json.decode(body, type=dict[str, Any])
 
     # HTTP.
 
     async def _transact(
         self, operations: Iterable[Mapping[str, Any]], seconds: float, query: str = ""
     ) -> list[Any] | None:
-        """The results; None if a comparison did not hold, and nothing was done."""
+        """Run a Consul transaction. Return its results, or None if a check aborted it."""
         body = msgspec.json.encode(list(operations))
         response = await self._request("PUT", f"/txn{query}", body, seconds)
         try:
@@ -299,5 +303,5 @@ class _Outcome(msgspec.Struct, rename="pascal"):
     errors: list[_Failure] | None = None
 
 
-def _operation(verb: str, name: str, **more: object) -> dict[str, Any]:
-    return {"KV": {"Verb": verb, "Key": name, **more}}
+def _operation(verb: str, name: str, **fields: object) -> dict[str, Any]:
+    return {"KV": {"Verb": verb, "Key": name, **fields}}

@@ -46,78 +46,82 @@ class BucketReader:
         self._beginnings: dict[str, str] = {}
         """For each large table, the bucket before which it was empty when last read."""
 
-    async def read(self, wanted: Range, limit: int, seconds: float) -> dict[str, Any]:
+    async def read(self, key_range: Range, limit: int, seconds: float) -> dict[str, Any]:
         """Return the entries of a range by name: all, or as many as `limit` and one more."""
-        table = self._names.table(wanted[0])
-        here = f"{self._names.root}{table}/"
-        start, end = map(self._names.beginning, wanted)
-        low = start.removeprefix(here).replace("/", "")
-        high = end.removeprefix(here).replace("/", "") if end.startswith(here) else "~"
+        table = self._names.table(key_range[0])
+        table_path = f"{self._names.root}{table}/"
+        start, end = map(self._names.beginning, key_range)
+        low = start.removeprefix(table_path).replace("/", "")
+        high = end.removeprefix(table_path).replace("/", "") if end.startswith(table_path) else "~"
         slices = len(_DIGITS) if table in _SLICED else 1
-        found: dict[str, Any] = {}
+        selected: dict[str, Any] = {}
         count = 0
         async with aclosing(self._list_buckets(table, low, high, seconds)) as listings:
             async for buckets in listings:
                 pieces = _slice(buckets, low, high) if slices > 1 else iter(buckets)
                 while True:
                     # An empty slice says nothing about the density of the rest of its bucket.
-                    known = count if found or count >= slices else 0
-                    batch = choose_batch(known, len(found), limit, _MAX_BATCH * slices)
+                    known = count if selected or count >= slices else 0
+                    batch = choose_batch(known, len(selected), limit, _MAX_BATCH * slices)
                     if not (part := list(islice(pieces, batch))):
                         break
                     count += len(part)
-                    entries = await self._read_trees([here + n for n in _merge(part)], seconds)
+                    entries = await self._read_trees(
+                        [table_path + n for n in _merge(part)], seconds
+                    )
                     for name in sorted(entries):
                         if start <= name < end and self._names.is_ours(name):
-                            found[name] = entries[name]
-                            if limit and len(found) > limit:
-                                return found
-        return found
+                            selected[name] = entries[name]
+                            if limit and len(selected) > limit:
+                                return selected
+        return selected
 
     async def _list_buckets(
         self, table: str, low: str, high: str, seconds: float
     ) -> AsyncGenerator[list[str], None]:
         """Yield the buckets between two hexadecimal bounds in order, a listing at a time."""
-        here, size = f"{self._names.root}{table}/", BUCKETS[table]
-        position, beginning = low[:size], self._beginnings.get(table)
-        is_at_beginning = beginning is not None and position <= beginning
-        if beginning is not None and is_at_beginning:
-            beginning = beginning[: size - _WINDOWS[0]]
-            if await self._read_trees([here + n for n in _prefixes_below(beginning)], seconds):
-                beginning = None
+        table_path, size = f"{self._names.root}{table}/", BUCKETS[table]
+        position, first_bucket = low[:size], self._beginnings.get(table)
+        is_at_start = first_bucket is not None and position <= first_bucket
+        if first_bucket is not None and is_at_start:
+            first_bucket = first_bucket[: size - _WINDOWS[0]]
+            if await self._read_trees(
+                [table_path + n for n in _prefixes_below(first_bucket)], seconds
+            ):
+                first_bucket = None
             else:
-                position = max(position, beginning.ljust(size, "0"))
-        for open_digits in () if beginning is None else _WINDOWS:
+                position = max(position, first_bucket.ljust(size, "0"))
+        for open_digits in () if first_bucket is None else _WINDOWS:
             if position > high:
                 return
             window = position.ljust(size, "0")[: size - open_digits]
-            buckets = await self._list(here, window, seconds)
+            buckets = await self._list(table_path, window, seconds)
             following = f"{int(window, 16) + 1:0{len(window)}x}".ljust(size, "0")
-            if is_at_beginning:
+            if is_at_start:
                 self._beginnings[table] = window.ljust(size, "0") if buckets else following
-                is_at_beginning = not buckets
+                is_at_start = not buckets
             yield [name for name in buckets if position <= name <= high]
             if window == "f" * len(window):
                 return
             position = following
         if position <= high:
-            buckets = await self._list(here, "", seconds)
+            buckets = await self._list(table_path, "", seconds)
             if len(buckets) > SMALL_TABLE and re.fullmatch(f"[0-9a-f]{{{size}}}", buckets[0]):
                 self._beginnings[table] = buckets[0]
             else:
                 self._beginnings.pop(table, None)
             yield [name for name in buckets if position <= name <= high]
 
-    async def _list(self, here: str, prefix: str, seconds: float) -> list[str]:
-        names = await self._list_names(here + prefix, seconds)
-        return sorted(name[len(here) :].rstrip("/") for name in names if name != here)
+    async def _list(self, table_path: str, prefix: str, seconds: float) -> list[str]:
+        names = await self._list_names(table_path + prefix, seconds)
+        return sorted(name[len(table_path) :].rstrip("/") for name in names if name != table_path)
 
 
 def _prefixes_below(digits: str) -> list[str]:
     """Return prefixes that together cover exactly the hexadecimal names before `digits`."""
     return [
-        digits[:at] + lower
-        for at, digit in enumerate(digits)
+        digits[:index] + lower
+        for index, digit in enumerate(digits)
         for lower in _DIGITS[: _DIGITS.index(digit)]
     ]
 

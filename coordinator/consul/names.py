@@ -1,8 +1,8 @@
-"""What the log's keys are called in Consul, and which names a range has. Pure.
+"""Mapping between the log's keys and Consul key names. No I/O.
 
-Consul lists by the beginning of a name, and always all of it. So keys that begin with a time, as
-ids do, stand in buckets, and a page of them is read bucket by bucket. Names are hexadecimal, in the
-order of keys, and end with a point, so that none is the beginning of another.
+Consul lists by name prefix and has no pagination. Keys that begin with a timestamp, as ids do, are
+therefore grouped into buckets, and a page is read bucket by bucket. Names are hexadecimal, sort
+like the keys, and end with a dot so that none is a prefix of another.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ from itertools import takewhile
 
 _OF_IDS = ("record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting")
 BUCKETS = {**dict.fromkeys(_OF_IDS, 9), "ending": 11, "gone": 11}
-"""Digits of the time that name a bucket: 4 seconds of ids, and 17 minutes of other times."""
+"""Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
 _END = "."
 
 
 class Names:
-    """Of the keys below one prefix of the log."""
+    """Converts the keys below one log prefix to Consul key names and back."""
 
     def __init__(self, prefix: str) -> None:
         self.root = f"{prefix}/"
         self._start = self.root.encode()
 
     def name(self, key: bytes) -> str:
-        """What a key is called."""
+        """Return the Consul name of a key."""
         return self.beginning(key) + _END
 
     def key(self, name: str) -> bytes:
-        """The key that is called so."""
+        """Return the key that has this Consul name."""
         table, _, rest = name.removeprefix(self.root).partition("/")
         if not rest:
             return self._start + table.removesuffix(_END).encode()
@@ -35,13 +35,13 @@ class Names:
         return self._start + table.encode() + b"/" + bytes.fromhex(digits)
 
     def is_ours(self, name: str) -> bool:
-        """Whether it can be the name of a key."""
+        """Return whether a Consul name is a valid encoding of a key."""
         rest = name.removeprefix(self.root).partition("/")[2]
         digits = rest.removesuffix(_END).replace("/", "")
         return name.endswith(_END) and (not rest or set(digits) <= set("0123456789abcdef"))
 
     def beginning(self, key: bytes) -> str:
-        """What the names begin with of all keys that begin with this."""
+        """Return the name prefix shared by all keys that begin with `key`."""
         table, slash, name = key.removeprefix(self._start).partition(b"/")
         if not slash:
             return self.root + table.decode()
@@ -62,8 +62,8 @@ class Names:
         return table in BUCKETS and width <= BUCKETS[table]
 
     def of_range(self, start: bytes, end: bytes) -> str:
-        """What all names of a range begin with, perhaps others too."""
+        """Return a prefix of all names in a range. It may match other names too."""
         if not start.removeprefix(self._start) or not end.startswith(self._start):
             return self.root
-        both = zip(self.beginning(start), self.beginning(end), strict=False)
-        return "".join(one for one, _ in takewhile(lambda pair: pair[0] == pair[1], both))
+        char_pairs = zip(self.beginning(start), self.beginning(end), strict=False)
+        return "".join(char for char, _ in takewhile(lambda pair: pair[0] == pair[1], char_pairs))

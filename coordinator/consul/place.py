@@ -1,4 +1,4 @@
-"""Where a Consul is and how to get in, as a URL says it."""
+"""The URL of a Consul cluster."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from syncpoint.coordinator.stores.place import Place
 
 
 class ConsulPlace(Place, frozen=True):
-    """`consul://any:TOKEN@a:8500,b:8500/prefix`; `consuls://` with TLS. The password is an ACL
-    token, whatever the user is called, and may stand alone.
+    """`consul://any:TOKEN@a:8500,b:8500/prefix`; `consuls://` with TLS.
+
+    The password is an ACL token. The user name is ignored and may be omitted.
     """
 
     store: ClassVar[str] = "Consul"
@@ -19,8 +20,8 @@ class ConsulPlace(Place, frozen=True):
 
     @classmethod
     def _credentials(cls, authority: str) -> tuple[str | None, str | None]:
-        given = authority.rpartition("@")[0]
-        user, colon, token = given.partition(":")
+        userinfo = authority.rpartition("@")[0]
+        user, colon, token = userinfo.partition(":")
         return user or None, unquote(token if colon else user) or None
 
     @classmethod

@@ -1,3 +1,3 @@
-"""Real servers for tests and demonstrations, started from programs of their makers."""
+"""Real servers that run as child processes, for tests and demos."""
 
 from __future__ import annotations

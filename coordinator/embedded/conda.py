@@ -1,8 +1,7 @@
-"""Programs of conda-forge, installed once into a folder of their own: no root and no Docker.
+"""Installation of conda-forge packages into a cache directory, without root or Docker.
 
-For demonstrations and tests, which start servers on this machine: a service needs none of this. The
-package `py-rattler` solves, downloads and installs, with the settings that it shares with other
-tools of conda, such as mirrors.
+Only demos and tests that start local servers need this. The package `py-rattler` solves, downloads
+and installs. It uses the settings that it shares with other conda tools, such as mirrors.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ CHANNEL = "conda-forge"
 
 
 def installed(package: str, release: str, cache: Path) -> Path:
-    """The folder with `bin` and `lib` of the newest version that begins with `release`.
+    """Return the installation prefix of the newest version that begins with `release`.
 
-    It is made below `cache` the first time, with all that the package needs, and then stays as it
-    is. Raises `ConfigurationError` with the reason when it cannot be had.
+    The package and its dependencies are installed below `cache` on first use, and never updated.
+    Raises `ConfigurationError` with the reason if that fails.
     """
     target = cache / f"{package}-{release}"
     with one_at_a_time(cache / f"{target.name}.lock"):
@@ -34,16 +33,16 @@ def installed(package: str, release: str, cache: Path) -> Path:
 
 
 def _install(package: str, release: str, target: Path) -> None:
-    """Install it beside the target, where it then appears whole."""
+    """Install into a temporary directory, and rename that to `target` atomically."""
 
     def install() -> None:
         with (
-            tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as folder,
-            ThreadPoolExecutor(1) as apart,  # the caller's thread may run an event loop
+            tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as directory,
+            ThreadPoolExecutor(1) as executor,  # the caller's thread may run an event loop
         ):
-            fresh = Path(folder)
-            apart.submit(asyncio.run, _download(package, release, fresh, target)).result()
-            (fresh / "programs").rename(target)
+            staging = Path(directory)
+            executor.submit(asyncio.run, _download(package, release, staging, target)).result()
+            (staging / "programs").rename(target)
 
     try:
         patiently(install)
@@ -53,11 +52,11 @@ def _install(package: str, release: str, target: Path) -> None:
         ) from error
     except Exception as error:
         raise ConfigurationError(
-            f"{CHANNEL} gives no {package} {release}: {one_line(error)}"
+            f"could not install {package} {release} from {CHANNEL}: {one_line(error)}"
         ) from error
 
 
-async def _download(package: str, release: str, fresh: Path, target: Path) -> None:
+async def _download(package: str, release: str, staging: Path, target: Path) -> None:
     from rattler import VirtualPackage, install, solve
 
     records = await solve(
@@ -67,8 +66,8 @@ async def _download(package: str, release: str, fresh: Path, target: Path) -> No
     tell_progress(f"downloading {package} {release} from {CHANNEL}, {megabytes} MB, once")
     await install(
         records,
-        target_prefix=fresh / "programs",
-        cache_dir=fresh / "packages",
+        target_prefix=staging / "programs",
+        cache_dir=staging / "packages",
         alternative_target_prefix=target,
         show_progress=False,
     )

@@ -1,4 +1,4 @@
-"""Downloads of programs, which a network that fails for a moment does not end."""
+"""Retry of downloads after brief network failures."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.runtime.files import tell_progress
 
 PAUSES = (1.0, 2.0, 4.0)
-"""Seconds before each further try."""
+"""Seconds to wait before each retry."""
 
 _T = TypeVar("_T")
 
 
 def patiently(download: Callable[[], _T]) -> _T:
-    """What it returns, tried again after each of the `PAUSES`; raises what the last try raises.
+    """Call `download`, retrying after each of `RETRY_DELAYS`. The last error propagates.
 
-    A package that is missing here (`ImportError`) does not come by waiting: that is raised at once.
+    An `ImportError` is raised immediately, because waiting does not install a missing package.
     """
-    for pause in PAUSES:
+    for delay in PAUSES:
         try:
             return download()
         except ImportError:
             raise
         except Exception as error:
-            tell_progress(f"a download failed and is tried again in {pause:g} s: {one_line(error)}")
-            sleep(pause)
+            tell_progress(f"a download failed and is tried again in {delay:g} s: {one_line(error)}")
+            sleep(delay)
     return download()

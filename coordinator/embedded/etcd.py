@@ -1,7 +1,6 @@
-"""Real etcd servers without root, without Docker: one, or a cluster on this machine.
+"""An embedded etcd node or cluster, which needs neither root nor Docker.
 
-For demonstrations and tests: everything is deleted by `close()`, or when this process dies, however
-it dies.
+For demos and tests. All data is deleted by `close()`, or when this process dies for any reason.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _POLL_SECONDS = 0.01
 _ANSWER_SECONDS_MAX = 2.0
 
 QUICK = {"heartbeat-interval": "20", "election-timeout": "200"}
-"""With these a lost leader is replaced in tenths of a second, not in one to two seconds."""
+"""Settings with which a failed leader is replaced in tenths of a second instead of 1 to 2 s."""
 
 
 class Node(Server):
@@ -36,16 +35,16 @@ class Node(Server):
 
     @property
     def is_leader(self) -> bool:
-        """What it says itself; one that was just cut off may still believe it."""
+        """True if the node reports that it leads. One that was just partitioned may still do so."""
         return "\netcd_server_is_leader 1\n" in self._ask("/metrics")
 
     @property
     def serves(self) -> bool:
-        """Whether it answers, together with a majority; also while it is full."""
+        """True if the node responds and has a quorum, even if its quota is exceeded."""
         return '"health":"true"' in self._ask("/health?exclude=NOSPACE")
 
     def complaint(self) -> str:
-        """The last that it logged; what it said first, where it did not get so far."""
+        """Return the node's last log record, or its first line of output if it logged none."""
         records = [line for line in self.log_tail().splitlines() if line.startswith('{"')]
         with suppress(IndexError, msgspec.DecodeError):
             record = msgspec.json.decode(records[-1])
@@ -55,7 +54,7 @@ class Node(Server):
         return "it wrote no log"
 
     def _ask(self, path: str) -> str:
-        """Of its plain HTTP port; nothing while it does not answer."""
+        """Return the body of a GET request to the health port; empty if there is no response."""
         connection = http.client.HTTPConnection("127.0.0.1", self.health_port, _ANSWER_SECONDS_MAX)
         with suppress(OSError, http.client.HTTPException):
             try:
@@ -67,12 +66,11 @@ class Node(Server):
 
 
 class EmbeddedEtcd(Servers[Node]):
-    """A cluster, of one node unless told otherwise. Methods block: from asyncio call them through
-    `asyncio.to_thread`.
+    """An etcd cluster of `count` nodes. Methods block; from asyncio use `asyncio.to_thread`.
 
-    `settings` are etcd's own options without their dashes, such as `QUICK` or
-    `{"quota-backend-bytes": "20000000"}`. With `cert-file` among them clients must come with TLS.
-    `version` is 3.7 or 3.4; the first start ever takes minutes, since the program has to be made.
+    `settings` are etcd options without their leading dashes, such as `QUICK` or
+    `{"quota-backend-bytes": "20000000"}`. If they include `cert-file`, clients must use TLS.
+    `version` is 3.7 or 3.4. The very first start takes minutes, because etcd has to be built.
     """
 
     def __init__(
@@ -88,12 +86,9 @@ class EmbeddedEtcd(Servers[Node]):
         self._program: Path | None = None
 
     def leader(self) -> Node:
-        """The node that leads now; waits until there is one.
-
-        Raises `ConfigurationError` when there is none for long.
-        """
-        give_up = time.monotonic() + START_SECONDS_MAX
-        while time.monotonic() < give_up:
+        """Wait until there is a leader, and return it. Raises `ConfigurationError` on a timeout."""
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while time.monotonic() < deadline:
             leading = [node for node in self.each if node.is_running and node.is_leader]
             if len(leading) == 1:
                 return leading[0]
@@ -101,12 +96,12 @@ class EmbeddedEtcd(Servers[Node]):
         raise ConfigurationError(f"no node of {self} leads: start those that are stopped")
 
     def url(self, prefix: str = "syncpoint") -> str:
-        """Where all of them are, for `EtcdPlace` and the log."""
+        """Return the URL of a decision log in this cluster."""
         return f"{self._scheme.replace('http', 'etcd')}://{self.endpoints}/{prefix}"
 
     @property
     def endpoints(self) -> str:
-        """The addresses of all, with commas between them."""
+        """The client addresses of all nodes, separated by commas."""
         return ",".join(node.address for node in self.each)
 
     @property
@@ -132,7 +127,7 @@ class EmbeddedEtcd(Servers[Node]):
             "listen-peer-urls": peers,
             "initial-advertise-peer-urls": peers,
             "listen-metrics-urls": f"http://127.0.0.1:{server.health_port}",
-            "initial-cluster": ",".join(f"{each.number}={_peers(each)}" for each in self.each),
+            "initial-cluster": ",".join(f"{node.number}={_peers(node)}" for node in self.each),
             "initial-cluster-token": str(self[0].peer_port),
             "log-level": "warn",
             "logger": "zap",
@@ -140,24 +135,25 @@ class EmbeddedEtcd(Servers[Node]):
         }
         return [str(self._program), *(f"--{name}={value}" for name, value in options.items())]
 
-    def _wait_until_ready(self, servers: Sequence[Node], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[Node], deadline: float) -> None:
         for node in servers:
-            node.wait_until(partial(self._lets_in, node), give_up, "etcd node")
+            node.wait_until(partial(self._lets_in, node), deadline, "etcd node")
 
     def _lets_in(self, node: Node) -> bool:
-        """Whether it serves and clients can connect: etcd reports itself healthy before it reads
-        its certificate, and ends if it cannot.
+        """Return whether the node is healthy and clients can connect.
+
+        etcd reports itself healthy before it reads its certificate, and exits if that fails.
         """
         if not node.serves:
             return False
         if self._scheme == "http":
             return True
-        anybody = ssl.create_default_context()
-        anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+        unverified = ssl.create_default_context()
+        unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
         with (
             suppress(OSError),
             socket.create_connection(("127.0.0.1", node.port), _ANSWER_SECONDS_MAX) as connection,
-            anybody.wrap_socket(connection),
+            unverified.wrap_socket(connection),
         ):
             return True
         return False

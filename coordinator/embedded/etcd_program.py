@@ -1,8 +1,8 @@
-"""The program `etcd`: one that is named, or made once and kept in the user's cache.
+"""The `etcd` binary: named by an environment variable, or built once and cached.
 
-For demonstrations and tests: a service only needs to know where its etcd is. The current version
-is built from source with Go, since no package index of Python's has it. Without Go, and for the
-older version of the tests, Debian's package is downloaded and unpacked, which needs no root.
+Only demos and tests need it. The current version is built from source with Go, because no Python
+package index has it. Without Go, and for the older version that the tests use, Debian's package is
+downloaded and unpacked, which needs no root.
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ _SERVER, _TOOL = "etcd-server", "etcd-client"
 
 
 def find_program(version: str = CURRENT) -> Path:
-    """The program of that version, made first if need be, which takes minutes once.
+    """Return the path of the etcd binary, building it first if necessary, which takes minutes.
 
-    Raises `ConfigurationError` with what was tried and the ways out.
+    Raises `ConfigurationError` with the failed attempts and the possible fixes.
     """
     variable = VARIABLES[version]
-    if named := os.environ.get(variable):
-        if not os.access(named, os.X_OK) or not Path(named).is_file():
-            raise ConfigurationError(f"{variable} is {named!r}, which is no program: name etcd's")
-        return Path(named)
+    if configured := os.environ.get(variable):
+        if not os.access(configured, os.X_OK) or not Path(configured).is_file():
+            raise ConfigurationError(
+                f"{variable} is {configured!r}, which is no program: name etcd's"
+            )
+        return Path(configured)
     cache = cache_folder()
-    ways = [(f"etcd-{_RELEASE}", _build), ("etcd-debian", _unpack)]
+    sources = [(f"etcd-{_RELEASE}", _build), ("etcd-debian", _unpack)]
     failures = []
     with one_at_a_time(cache / "etcd.lock"):
-        for name, make in ways if version == CURRENT else ways[1:]:
+        for name, make in sources if version == CURRENT else sources[1:]:
             target = cache / name
             try:
                 if not target.exists():
@@ -55,48 +57,48 @@ def find_program(version: str = CURRENT) -> Path:
 
 
 def find_tool() -> Path:
-    """The program `etcdctl` of the older version, for snapshots; unpacked first if need be.
+    """Return the path of Debian's `etcdctl`, for snapshots, unpacking it first if necessary.
 
-    Raises `ConfigurationError` where there is no package of it.
+    Raises `ConfigurationError` if the package is unavailable.
     """
     cache = cache_folder()
     target = cache / "etcdctl-debian"
     with one_at_a_time(cache / "etcd.lock"):
         if not target.exists():
-            _make(target, lambda folder: _unpack(folder, _TOOL, "etcdctl"))
+            _make(target, lambda directory: _unpack(directory, _TOOL, "etcdctl"))
     return target
 
 
 def _make(target: Path, make: Callable[[Path], Path]) -> None:
-    """Make the program in a folder beside the target, where it then appears whole."""
-    with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as fresh:
-        program = make(Path(fresh))
+    """Produce the binary in a temporary directory, and rename it to `target` atomically."""
+    with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as staging:
+        program = make(Path(staging))
         program.chmod(0o755)
         program.rename(target)
 
 
-def _build(folder: Path) -> Path:
-    """From source, in an empty module, since etcd's own cannot be installed by its name."""
+def _build(directory: Path) -> Path:
+    """Build etcd from source, in an empty module because `go install` rejects etcd's own."""
     if shutil.which("go") is None:
         raise ConfigurationError("there is no program `go`")
     tell_progress(f"building etcd {_RELEASE} with Go, once: this takes some minutes")
-    _run(folder, "go", "mod", "init", "syncpoint/etcd")
-    patiently(lambda: _run(folder, "go", "get", "-tool", f"{_MODULE}@v{_RELEASE}"))
-    _run(folder, "go", "build", "-trimpath", "-ldflags=-s -w", "-o", "program", _MODULE)
-    return folder / "program"
+    _run(directory, "go", "mod", "init", "syncpoint/etcd")
+    patiently(lambda: _run(directory, "go", "get", "-tool", f"{_MODULE}@v{_RELEASE}"))
+    _run(directory, "go", "build", "-trimpath", "-ldflags=-s -w", "-o", "program", _MODULE)
+    return directory / "program"
 
 
-def _unpack(folder: Path, package: str = _SERVER, program: str = "etcd") -> Path:
-    """From a package of Debian's."""
-    return debian.unpack(package, folder) / "usr" / "bin" / program
+def _unpack(directory: Path, package: str = _SERVER, program: str = "etcd") -> Path:
+    """Unpack a Debian package, and return the path of a binary in it."""
+    return debian.unpack(package, directory) / "usr" / "bin" / program
 
 
-def _run(folder: Path, *command: str) -> str:
-    return debian.run(folder, *command, env={"CGO_ENABLED": "0"})
+def _run(directory: Path, *command: str) -> str:
+    return debian.run(directory, *command, env={"CGO_ENABLED": "0"})
 
 
-def _check_version(program: Path, wanted: str) -> None:
-    """For the current version any will do that Debian has; the older one is asked for as such."""
-    said = _run(program.parent, str(program), "--version")
-    if wanted == OLD and f"Version: {OLD}." not in said:
-        raise ConfigurationError(f"Debian has {one_line(said.partition('Git')[0])}")
+def _check_version(program: Path, version: str) -> None:
+    """Check the version if the older one was requested. For the current one, any is accepted."""
+    output = _run(program.parent, str(program), "--version")
+    if version == OLD and f"Version: {OLD}." not in output:
+        raise ConfigurationError(f"Debian has {one_line(output.partition('Git')[0])}")

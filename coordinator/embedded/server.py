@@ -1,9 +1,8 @@
-"""What real servers on this machine have in common, for demonstrations and tests.
+"""Supervision of local server processes, for demos and tests.
 
-Each is a process without root and without Docker, listening on 127.0.0.1, in a folder of its own
-below one folder for all. If this process dies, however it dies, a small shell that waits for that
-kills the servers and deletes the folder. Only processes that were started here are ever signalled,
-by their id.
+Each server runs without root or Docker, listens on 127.0.0.1, and has its own subdirectory of a
+shared directory. If this process dies for any reason, a watchdog shell kills the servers and
+deletes the directory. Only processes started here are ever signalled, by their pid.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ _LAYOUTS_MAX = 3
 _POLL_SECONDS = 0.01
 _TAKEN = "address already in use"
 LOG_TAIL_BYTES = 4000
-# Below the range from which clients' own ports are drawn: a client that knocks at a stopped server
-# could otherwise be given the server's port and connect to itself.
+# Below the ephemeral port range. Otherwise a client that connects to a stopped server could be
+# assigned the server's port, and connect to itself.
 _PORTS = range(20000, 32768)
-# Reads the servers' ids whenever they change; at the end of the input this process is gone.
+# Reads the servers' pids whenever they change. End of input means that this process has ended.
 _WATCHDOG = """
 while read line; do servers=$line; done
 [ -n "$servers" ] && kill "-$2" $servers 2>/dev/null && sleep 1
@@ -43,32 +42,33 @@ rm -rf "$1"
 
 
 def free_ports(count: int) -> list[int]:
-    """So many different ones."""
-    found: list[int] = []
-    while len(found) < count:
+    """Return `count` distinct ports that are currently free."""
+    ports: list[int] = []
+    while len(ports) < count:
         port = random.choice(_PORTS)
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
-            if port not in found:
-                found.append(port)
-    return found
+            if port not in ports:
+                ports.append(port)
+    return ports
 
 
 class Household:
-    """The folder of all servers that belong together, and the shell that clears up after them.
+    """The directory of a group of servers, and the watchdog shell that cleans up after them.
 
-    The folder is a new one unless it is given; the shell ends servers by `ending`, as `user`.
+    A temporary directory is created unless one is given. The watchdog runs as `user`, and stops the
+    servers with `stop_signal`.
     """
 
     def __init__(
         self,
         name: str,
-        folder: Path | None = None,
+        directory: Path | None = None,
         *,
         ending: str = "KILL",
         user: int | None = None,
     ) -> None:
-        self.folder = folder or Path(tempfile.mkdtemp(prefix=f"syncpoint-{name}-"))
+        self.folder = directory or Path(tempfile.mkdtemp(prefix=f"syncpoint-{name}-"))
         self._alive: set[int] = set()
         self._watchdog = subprocess.Popen(
             ["/bin/sh", "-c", _WATCHDOG, "sh", str(self.folder), ending],
@@ -80,22 +80,22 @@ class Household:
         )
 
     def note(self, process_id: int, *, alive: bool) -> None:
-        """Whom to kill if this process dies."""
+        """Add or remove a process that the watchdog kills if this process dies."""
         (self._alive.add if alive else self._alive.discard)(process_id)
         assert self._watchdog.stdin is not None
         with suppress(OSError):
             self._watchdog.stdin.write(" ".join(map(str, self._alive)).encode() + b"\n")
 
     def close(self) -> None:
-        """Delete the folder; the servers are stopped already."""
+        """Delete the directory. The servers must have been stopped."""
         assert self._watchdog.stdin is not None
-        self._watchdog.stdin.close()  # its end of input: it deletes the folder and ends
+        self._watchdog.stdin.close()  # at end of input the watchdog deletes the directory and exits
         self._watchdog.wait()
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class Startable(ABC):
-    """Started at the beginning of a `with` block, and closed at its end."""
+    """Base class for a context manager that calls `start` on entry and `close` on exit."""
 
     @abstractmethod
     def start(self) -> Self: ...
@@ -112,7 +112,7 @@ class Startable(ABC):
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -120,7 +120,7 @@ class Startable(ABC):
 
 
 class OneServer:
-    """A process after another in the same folder, whose log is in there."""
+    """A restartable server process, with a directory that holds its data and its log."""
 
     port = 0
     host = "127.0.0.1"
@@ -132,7 +132,7 @@ class OneServer:
 
     @property
     def process_id(self) -> int | None:
-        """Of the server's first process."""
+        """The pid of the server's main process, or None if it is stopped."""
         return self._process.pid if self._process is not None else None
 
     @property
@@ -144,35 +144,35 @@ class OneServer:
         raise NotImplementedError
 
     def log_tail(self) -> str:
-        """The end of what it said since its last start, for people."""
+        """Return the end of the server's output since its last start, for error messages."""
         with suppress(OSError), (self._folder / "log").open("rb") as log:
             log.seek(0, os.SEEK_END)
             log.seek(max(0, log.tell() - LOG_TAIL_BYTES))
-            return log.read().decode(errors="replace").strip() or "(it said nothing)"
+            return log.read().decode(errors="replace").strip() or "(its log is empty)"
         return "(it wrote no log)"
 
 
 class Server(OneServer):
-    """One of `Servers`. Methods block.
+    """One server of an `EmbeddedCluster`. Methods block.
 
-    Data and ports survive `stop`, `kill` and another `start`.
+    Data and ports are kept across `stop`, `kill` and another `start`.
     """
 
-    def __init__(self, all_of_them: Servers[Any], number: int) -> None:
+    def __init__(self, cluster: Servers[Any], number: int) -> None:
         self.number = number
-        self._all = all_of_them
+        self._all = cluster
 
     def start(self) -> Self:
-        """Start, and return once it serves; harmless when running.
+        """Start the server unless it is running, and wait until it is ready.
 
-        Raises `ConfigurationError` with the end of its log when it does not come up, and when too
-        few of the others run for a majority.
+        Raises `ConfigurationError` with the end of its log if it fails to start, or if too few
+        other nodes are running for a quorum.
         """
         self._all._start([self])
         return self
 
     def stop(self) -> bool:
-        """SIGTERM, and SIGKILL if that takes too long. Harmless when stopped.
+        """Stop the server with SIGTERM, then SIGKILL after a timeout. Idempotent.
 
         Returns whether SIGTERM was enough.
         """
@@ -180,32 +180,38 @@ class Server(OneServer):
         return self._wait()
 
     def kill(self) -> None:
-        """SIGKILL, as a crash does; returns when the process is gone."""
+        """Simulate a crash with SIGKILL, and wait for the process to exit."""
         self._signal(signal.SIGKILL)
         self._wait()
 
     def pause(self) -> None:
-        """SIGSTOP: it keeps its connections and answers nothing."""
+        """Suspend the server with SIGSTOP. It keeps its connections but does not respond."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """The end of `pause`."""
+        """Continue a paused server."""
         self._signal(signal.SIGCONT)
 
     def restart(self) -> None:
-        """Stop, if it runs, and start."""
+        """Stop the server if it is running, and start it."""
         self.stop()
         self.start()
 
     def complaint(self) -> str:
-        """The last that it said, in one line and without the places in its code."""
+        """Return the last two log lines as one line, without stack frames."""
         lines = self.log_tail().splitlines()
         return one_line(" ".join([line for line in lines if not line[:1].isspace()][-2:]))
 
     def wait_until(self, serves: Callable[[], bool], give_up: float, what: str) -> None:
-        """Return when it `serves`.
+        """Poll until `serves` returns True.
 
-        Raises `ConfigurationError` if its process ends, and at `give_up` on the monotonic clock.
+        Args:
+            serves: The readiness check.
+            give_up: The deadline, on the monotonic clock.
+            what: The kind of server, for error messages.
+
+        Raises:
+            ConfigurationError: The process exited, or the deadline passed.
         """
         while not serves():
             if not self.is_running:
@@ -226,7 +232,7 @@ class Server(OneServer):
         return self._all._household.folder / str(self.number)
 
     def _run(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Start a program in the folder; what it says goes to the log, which begins anew."""
+        """Start a command in the server's directory. Its output replaces the log."""
         with (self._folder / "log").open("wb") as log:
             return subprocess.Popen(
                 command,
@@ -242,7 +248,7 @@ class Server(OneServer):
         self._all._household.note(self._process.pid, alive=True)
 
     def _ask_to_stop(self) -> None:
-        """SIGTERM, which a paused one takes too."""
+        """Send SIGTERM, and SIGCONT in case the server is paused."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
 
@@ -251,7 +257,7 @@ class Server(OneServer):
             self._process.send_signal(number)
 
     def _wait(self) -> bool:
-        """Return when the process is gone: whether that needed no SIGKILL."""
+        """Wait for the process to exit. On a timeout, kill it and return False."""
         if self._process is None:
             return True
         in_time = True
@@ -270,24 +276,25 @@ _Server = TypeVar("_Server", bound=Server)
 
 
 class Servers(Startable, Generic[_Server]):
-    """A cluster, or just one. Methods block: from asyncio call them through `asyncio.to_thread`.
+    """A group of one or more local servers. Methods block; from asyncio use `asyncio.to_thread`.
 
-    `name` becomes part of the folder's; subclasses know the program.
+    `name` becomes part of the directory name. Subclasses supply the program.
     """
 
-    def __init__(self, name: str, each: Sequence[_Server]) -> None:
-        self.each = tuple(each)
+    def __init__(self, name: str, nodes: Sequence[_Server]) -> None:
+        self.each = tuple(nodes)
         self._name = name
         self._home: Household | None = None
 
     def start(self) -> Self:
-        """Make what is not there yet, start all that do not run, and return once each serves.
+        """Create the cluster if necessary, start all stopped servers, and wait until they are
+        ready.
 
-        Raises `ConfigurationError` when the program cannot be had, and with the end of a server's
-        log when that one does not come up.
+        Raises `ConfigurationError` if the program is unavailable, or with the end of a server's log
+        if that server fails to start.
         """
         self.prepare()
-        for left in reversed(range(_LAYOUTS_MAX)):
+        for retries in reversed(range(_LAYOUTS_MAX)):
             is_new = self._home is None
             if is_new:
                 self._home = Household(self._name)
@@ -299,42 +306,42 @@ class Servers(Startable, Generic[_Server]):
                 return self
             except ConfigurationError as error:
                 # Another process took a port between the search and the start.
-                if not (is_new and left and _TAKEN in str(error).lower()):
+                if not (is_new and retries and _TAKEN in str(error).lower()):
                     raise
                 self.close()
         raise AssertionError("the last attempt returns or raises")
 
     def stop(self) -> None:
-        """Stop all side by side, as `Server.stop` does."""
+        """Stop all servers concurrently, as `ClusterNode.stop` does."""
         for server in self.each:
             server._ask_to_stop()
         for server in self.each:
             server._wait()
 
     def kill(self) -> None:
-        """SIGKILL all."""
+        """Kill all servers with SIGKILL."""
         for server in self.each:
             server._signal(signal.SIGKILL)
         for server in self.each:
             server._wait()
 
     def pause(self) -> None:
-        """SIGSTOP all."""
+        """Suspend all servers with SIGSTOP."""
         for server in self.each:
             server.pause()
 
     def resume(self) -> None:
-        """The end of `pause`, be it of all or of one."""
+        """Continue all paused servers."""
         for server in self.each:
             server.resume()
 
     def restart(self) -> None:
-        """Stop those that run, and start all on the same data and ports."""
+        """Stop the running servers, and start all with the same data and ports."""
         self.stop()
         self.start()
 
     def close(self) -> None:
-        """Kill all and delete the data."""
+        """Kill all servers and delete their data."""
         self.kill()
         if self._home is not None:
             self._home.close()
@@ -356,7 +363,7 @@ class Servers(Startable, Generic[_Server]):
         return self._home
 
     def _start(self, servers: Sequence[_Server]) -> None:
-        """Launch those that do not run, and wait until each serves."""
+        """Launch those of `servers` that are stopped, and wait until all are ready."""
         if self._home is None:
             raise ConfigurationError("these servers do not exist: start the whole cluster first")
         stopped = [server for server in servers if not server.is_running]
@@ -372,16 +379,16 @@ class Servers(Startable, Generic[_Server]):
 
     @abstractmethod
     def prepare(self) -> None:
-        """Find the program, or make it, which may take minutes once; `start` does it too."""
+        """Find or build the program, which may take minutes once. `start` calls this too."""
 
     @abstractmethod
     def _lay_out(self) -> None:
-        """Give ports and settings to all, whose folders are new and empty."""
+        """Assign ports and settings to all servers, whose directories are new and empty."""
 
     @abstractmethod
     def _command(self, server: _Server) -> Sequence[str]:
-        """The program with its arguments; its folder is the current one."""
+        """Return the command line of a server, which runs in its own directory."""
 
     @abstractmethod
-    def _wait_until_ready(self, servers: Sequence[_Server], give_up: float) -> None:
-        """Until each serves; `give_up` is on the monotonic clock. Raises `ConfigurationError`."""
+    def _wait_until_ready(self, servers: Sequence[_Server], deadline: float) -> None:
+        """Wait until the servers are ready. Raises `ConfigurationError` at `deadline`."""

@@ -1,3 +1,3 @@
-"""etcd, as far as the replicated decision log and its members need it."""
+"""A minimal etcd client for the replicated decision log and its membership."""
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The answers of etcd's API, read by hand for the same reasons as `requests` are written so.
+"""Direct protobuf decoding of etcd's responses; `requests` explains why no library is used.
 
-Fields that are not known here are skipped. What cannot be read raises `ValueError`.
+Unknown fields are skipped. Malformed input raises `ValueError`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from syncpoint.coordinator.stores.operations import (
     Written,
 )
 
-# A field begins with its number and the kind of its value.
+# A field begins with its number and its wire type.
 _NUMBER, _COUNTED = 0, 2
-# Kinds that none of the known fields has, and how many bytes they take.
+# Wire types that no known field has, with their sizes in bytes.
 _SKIPPED = {1: 8, 5: 4}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """What every answer begins with: who answered, and the revision of the store then."""
+    """The header of every response: the responding member, and the store's revision."""
 
     cluster: int = 0
     member: int = 0
@@ -36,7 +36,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 def header(content: bytes) -> Header:
-    """Of any answer."""
+    """Decode the header of any response."""
     for number, value in _fields(content):
         if number == 1:
             return Header(*_numbers(value, 1, 2, 3, 4))
@@ -44,76 +44,76 @@ def header(content: bytes) -> Header:
 
 
 def step_answer(content: bytes) -> Performed:
-    """A `TxnResponse`."""
+    """Decode a `TxnResponse`."""
     return _done(content, header(content).revision)
 
 
 def _done(content: bytes, revision: int = 0) -> Performed:
-    """A `TxnResponse`, perhaps of a step inside another."""
+    """Decode a `TxnResponse` without its header."""
     succeeded = False
-    answers: list[Reply] = []
-    # Most of many small operations have equal answers, to the last byte.
-    known: dict[bytes, Reply] = {}
+    results: list[Reply] = []
+    # In a batch of small operations, most results are byte-for-byte equal.
+    cache: dict[bytes, Reply] = {}
     for number, value in _fields(content):
         if number == 2:
             succeeded = bool(value)
         elif number == 3:
-            answer = known.get(value)
-            if answer is None:
-                answer = known[value] = _answer(value)
-            answers.append(answer)
-    return Performed(succeeded, tuple(answers), revision)
+            result = cache.get(value)
+            if result is None:
+                result = cache[value] = _answer(value)
+            results.append(result)
+    return Performed(succeeded, tuple(results), revision)
 
 
 def get_answer(content: bytes) -> Found:
-    """A `RangeResponse`."""
+    """Decode a `RangeResponse`."""
     pairs: list[Pair] = []
-    more, count = False, 0
+    byte, count = False, 0
     for number, value in _fields(content):
         if number == 2:
             pairs.append(_pair(value))
         elif number == 3:
-            more = bool(value)
+            byte = bool(value)
         elif number == 4:
             count = value
-    return Found(tuple(pairs), count, more)
+    return Found(tuple(pairs), count, byte)
 
 
 def token_answer(content: bytes) -> str:
-    """Of an `AuthenticateResponse`."""
+    """Return the token in an `AuthenticateResponse`."""
     return str(dict(_fields(content)).get(2, b""), "ascii")
 
 
 def status_answer(endpoint: str, content: bytes) -> MemberStatus:
-    """Of a `StatusResponse`."""
+    """Decode a `StatusResponse`."""
     fields = dict(_fields(content))
-    who = header(content)
+    response_header = header(content)
     return MemberStatus(
         endpoint=endpoint,
         version=str(fields.get(2, b""), "utf-8"),
-        cluster=who.cluster,
-        member=who.member,
+        cluster=response_header.cluster,
+        member=response_header.member,
         leader=fields.get(4, 0),
         term=fields.get(6, 0),
         size=fields.get(3, 0),
         quota=fields.get(12),
         errors=tuple(str(value, "utf-8") for number, value in _fields(content) if number == 8),
-        surplus=fields.get(7, 0) - who.revision,
+        surplus=fields.get(7, 0) - response_header.revision,
     )
 
 
 def voters_answer(content: bytes) -> int:
-    """Of a `MemberListResponse`: how many are no learners."""
+    """Count the members in a `MemberListResponse` that are not learners."""
     members = (dict(_fields(value)) for number, value in _fields(content) if number == 2)
-    return sum(not each.get(5) for each in members)
+    return sum(not member.get(5) for member in members)
 
 
 def _answer(content: bytes) -> Reply:
-    """A `ResponseOp`: one field, whose number tells the kind."""
+    """Decode a `ResponseOp`, whose single field identifies the type of result by its number."""
     for number, value in _fields(content):
         if number in _ANSWERS:
             return _ANSWERS[number](value)
-    raise ValueError("etcd answered an operation in a way that is not known here")
+    raise ValueError("etcd's response has an unknown type of operation result")
 
 
 def _written(_: bytes) -> Written:
@@ -143,48 +143,50 @@ def _pair(content: bytes) -> Pair:
     )
 
 
-def _numbers(content: bytes, *wanted: int) -> list[int]:
-    """Of the fields with these numbers; one that is absent is 0."""
+def _numbers(content: bytes, *field_numbers: int) -> list[int]:
+    """Return the values of these integer fields; an absent field is 0."""
     fields = dict(_fields(content))
-    return [fields.get(each, 0) for each in wanted]
+    return [fields.get(number, 0) for number in field_numbers]
 
 
 def _fields(content: bytes) -> Iterator[tuple[int, Any]]:
-    """The number of each field, and its value: bytes, or an unsigned number."""
+    """Yield the number and value of each field. A value is bytes or an unsigned integer."""
     if not isinstance(content, bytes):
-        raise ValueError("etcd's answer has a number where fields were expected")
-    at, end = 0, len(content)
+        raise ValueError("etcd's response has a number where fields were expected")
+    offset, end = 0, len(content)
     try:
-        while at < end:
-            tag = content[at]
-            at += 1
+        while offset < end:
+            tag = content[offset]
+            offset += 1
             if tag > 127:
-                tag, at = _rest(content, at, tag)
-            kind = tag & 7
-            if kind in (_NUMBER, _COUNTED):
-                value: Any = content[at]
-                at += 1
+                tag, offset = _rest(content, offset, tag)
+            wire_type = tag & 7
+            if wire_type in (_NUMBER, _COUNTED):
+                value: Any = content[offset]
+                offset += 1
                 if value > 127:
-                    value, at = _rest(content, at, value)
-                if kind == _COUNTED:
-                    first, at = at, at + value
-                    value = content[first:at]
+                    value, offset = _rest(content, offset, value)
+                if wire_type == _COUNTED:
+                    first, offset = offset, offset + value
+                    value = content[first:offset]
                 yield tag >> 3, value
-            elif kind in _SKIPPED:
-                at += _SKIPPED[kind]
+            elif wire_type in _SKIPPED:
+                offset += _SKIPPED[wire_type]
             else:
-                raise ValueError(f"etcd's answer has a field of the unknown kind {kind}")
+                raise ValueError(
+                    f"etcd's response has a field of the unknown wire type {wire_type}"
+                )
     except IndexError:
-        at = end + 1
-    if at != end:
-        raise ValueError("etcd's answer is cut short")
+        offset = end + 1
+    if offset != end:
+        raise ValueError("etcd's response is truncated")
 
 
-def _rest(content: bytes, at: int, first: int) -> tuple[int, int]:
-    """A number of several bytes, of which the first is read; and where it ends."""
+def _rest(content: bytes, offset: int, first: int) -> tuple[int, int]:
+    """Decode a multi-byte varint whose `first` byte has been read; return it and its end offset."""
     number, shift = first & 127, 7
-    while (more := content[at]) > 127:
-        number |= (more & 127) << shift
+    while (byte := content[offset]) > 127:
+        number |= (byte & 127) << shift
         shift += 7
-        at += 1
-    return number | more << shift, at + 1
+        offset += 1
+    return number | byte << shift, offset + 1

@@ -1,7 +1,7 @@
-"""The client: etcd's members as one.
+"""The etcd client, which fails over between the members of a cluster.
 
-A request goes to the member that answered last. After a failure nobody knows whether it was done;
-it is made again, of the next member, so **what is asked for has to bear being done twice**.
+A request goes to the member that responded last. After a failure its outcome is unknown and it is
+retried on the next member, so **every request must be safe to apply twice**.
 """
 
 from __future__ import annotations
@@ -56,24 +56,24 @@ _Answer = TypeVar("_Answer")
 
 
 class Etcd:
-    """The port `KeyStore`. A request has `request_seconds` for its answer, or its own `seconds`."""
+    """A `KeyValueStore` in etcd. `request_seconds` is the default timeout of a request."""
 
     limits = Limits()
-    """Of a server that was not told otherwise."""
+    """The limits of a server with default settings."""
 
-    def __init__(self, place: EtcdPlace, *, request_seconds: float | None = None) -> None:
-        self.place = place
+    def __init__(self, url: EtcdPlace, *, request_seconds: float | None = None) -> None:
+        self.place = url
         self._seconds = ANSWER_SECONDS if request_seconds is None else request_seconds
         self._members: list[EtcdMember] = []
         self._problems: dict[str, str] = {}
-        """By endpoint, why the requests since the last answer failed."""
+        """The error of each endpoint that has failed since the last successful request."""
         self._known: MemberStatus | None = None
         self._process = 0
 
     async def open(self) -> None:
-        """Connect, and see that steps under the prefix are answered and permitted.
+        """Connect, and verify that transactions under the prefix succeed and are permitted.
 
-        Raises as requests do. Some members may be away, and etcd may be full.
+        Raises like a request. Unreachable members and an exceeded quota are tolerated.
         """
         if importlib.util.find_spec("h2") is None:
             raise ConfigurationError(f"etcd needs one more package: {to_install('etcd')}")
@@ -81,7 +81,8 @@ class Etcd:
         self._known, self._process = None, os.getpid()
         tls = tls_context(self.place)
         self._members = [
-            EtcdMember(each, self.place, tls, self._recognise) for each in self.place.endpoints
+            EtcdMember(endpoint, self.place, tls, self._recognise)
+            for endpoint in self.place.endpoints
         ]
         random.shuffle(self._members)
         try:
@@ -93,54 +94,55 @@ class Etcd:
             raise
 
     async def close(self) -> None:
-        """Cut all connections; requests under way fail. Harmless when closed."""
+        """Close all connections and fail the requests in progress. Idempotent."""
         members, self._members = self._members, []
         if self._process == os.getpid():
             for member in members:
                 member.close()
-            await asyncio.sleep(0)  # in which ends what was being connected
+            await asyncio.sleep(0)  # lets cancelled connection attempts finish
 
     async def perform(
-        self, step: Conditional, *, adds: bool = False, seconds: float | None = None
+        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
     ) -> Performed:
-        request = step_request(self._counted(step) if adds else step)
-        done = await self._request(_STEP, request, step_answer, seconds)
-        return _inside(done) if adds else done
+        request = step_request(self._counted(txn) if adds else txn)
+        result = await self._request(_STEP, request, step_answer, seconds)
+        return _inside(result) if adds else result
 
-    async def perform_once(self, step: Conditional, *, adds: bool = False) -> Performed:
-        request = step_request(self._counted(step) if adds else step)
-        give_up = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds)
-        done = await self._attempt(_STEP, request, step_answer, give_up)
-        return _inside(done) if adds else done
+    async def perform_once(self, txn: Conditional, *, adds: bool = False) -> Performed:
+        request = step_request(self._counted(txn) if adds else txn)
+        deadline = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds)
+        result = await self._attempt(_STEP, request, step_answer, deadline)
+        return _inside(result) if adds else result
 
-    def _counted(self, step: Conditional) -> Conditional:
-        """For its quota etcd before 3.7.1 counts only what the outermost step puts, on either side.
+    def _counted(self, txn: Conditional) -> Conditional:
+        """Wrap a transaction so that etcd checks it against the quota.
 
-        The second side here is never taken: it says that something is added.
+        Before 3.7.1, etcd counts only the puts of the outermost transaction, in either branch. The
+        `otherwise` branch added here is never taken; it only signals that data is added.
         """
-        return Conditional((), (step,), (Put(f"{self.place.prefix}/quota".encode(), b""),))
+        return Conditional((), (txn,), (Put(f"{self.place.prefix}/quota".encode(), b""),))
 
     async def get(self, get: Get, *, seconds: float | None = None) -> Found:
-        """Read linearizably: what was there at some moment after this was called."""
+        """Read linearizably: return the state at some time after the call began."""
         return await self._request(_GET, get_request(get), get_answer, seconds)
 
     async def compact(self, revision: int) -> bool:
-        """Forget what keys were before this revision, unless that is done already or lies ahead.
+        """Compact the history before `revision`, unless it is compacted already or in the future.
 
-        False where only root may do that, as in all versions since 3.4.42, 3.5.28 and 3.6.9.
+        Returns False if only root may compact, as in all versions since 3.4.42, 3.5.28 and 3.6.9.
         """
         try:
             with suppress(DoneBefore):
                 await self._request(_COMPACT, compaction_request(revision), header)
         except ConfigurationError as error:
-            refusal = error.__cause__
-            if isinstance(refusal, EtcdRefusal) and refusal.remedy is Remedy.RIGHT:
+            cause = error.__cause__
+            if isinstance(cause, EtcdRefusal) and cause.remedy is Remedy.RIGHT:
                 return False
             raise
         return True
 
     async def has_dropped(self, revision: int) -> bool:
-        """Whether etcd has forgotten what keys were at this revision, by whoever's order."""
+        """Return whether any client has compacted the history at `revision`."""
         try:
             await self.get(Get(f"{self.place.prefix}/".encode(), revision=revision))
         except DoneBefore:
@@ -148,79 +150,84 @@ class Etcd:
         return False
 
     async def status(self) -> tuple[MemberStatus, ...]:
-        """What each member says of itself, or why it says nothing, in the order of the URL."""
+        """Return the status or the failure of each member, in the order of the URL."""
         self._check_open()
-        give_up = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds)
+        deadline = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds)
         members = {member.endpoint: member for member in self._members}
-        asked = (_status(members[endpoint], give_up) for endpoint in self.place.endpoints)
-        return tuple(await asyncio.gather(*asked))
+        queries = (_status(members[endpoint], deadline) for endpoint in self.place.endpoints)
+        return tuple(await asyncio.gather(*queries))
 
     async def count_voters(self) -> int:
-        """How many members the cluster has that decide, also those that the URL does not name."""
+        """Return the number of voting members, including those that the URL does not list."""
         return await self._request(_MEMBERS, b"", voters_answer)
 
     async def _request(
         self,
         method: bytes,
         request: bytes,
-        read: Callable[[bytes], _Answer],
+        decode: Callable[[bytes], _Answer],
         seconds: float | None = None,
     ) -> _Answer:
-        """The first answer that can be read, from whichever member."""
+        """Try the members in turn, with backoff, and return the first valid response."""
         clock = asyncio.get_running_loop().time
-        until, pause = clock() + (self._seconds if seconds is None else seconds), PAUSE_FIRST
+        retry_deadline, backoff = (
+            clock() + (self._seconds if seconds is None else seconds),
+            PAUSE_FIRST,
+        )
         while True:
-            give_up = min(until, clock() + _ATTEMPT_SECONDS)
+            deadline = min(retry_deadline, clock() + _ATTEMPT_SECONDS)
             try:
-                return await self._attempt(method, request, read, give_up)
+                return await self._attempt(method, request, decode, deadline)
             except LogUnavailable as error:
-                if not (self._members and is_passing(error)) or clock() + pause > until:
+                if not (self._members and is_passing(error)) or clock() + backoff > retry_deadline:
                     raise
-            await asyncio.sleep(random.uniform(pause / 2, pause))
-            pause = min(pause * 2, PAUSE_MOST)
+            await asyncio.sleep(random.uniform(backoff / 2, backoff))
+            backoff = min(backoff * 2, PAUSE_MOST)
 
     async def _attempt(
-        self, method: bytes, request: bytes, read: Callable[[bytes], _Answer], give_up: float
+        self, method: bytes, request: bytes, decode: Callable[[bytes], _Answer], deadline: float
     ) -> _Answer:
-        """Ask the member whose turn it is; after a failure it is that of the next one."""
+        """Send a request to the preferred member, and demote that member if it fails."""
         self._check_open()
         member, now = self._members[0], asyncio.get_running_loop().time()
-        # One that cannot be reached may not use up the time of the others.
-        connect_until = now + (give_up - now) / len(self._members)
+        # An unreachable member must not use up the time of the others.
+        connect_deadline = now + (deadline - now) / len(self._members)
         try:
-            answer = await member.call(method, request, give_up, connect_until=connect_until)
-            found = read(answer)
+            response = await member.call(method, request, deadline, connect_until=connect_deadline)
+            result = decode(response)
         except (EtcdRefusal, LogUnavailable, ConfigurationError, ValueError) as error:
             self._pass_over(member)
             if isinstance(error, EtcdRefusal):
-                told = error.as_told(member.endpoint, self.place)
-                if not is_passing(told):
-                    raise told from error
+                converted = error.as_told(member.endpoint, self.place)
+                if not is_passing(converted):
+                    raise converted from error
             self._problems[member.endpoint] = one_line(error)
             # A member that is catching up looks restored too, so try the others first.
             if isinstance(error, StoreRolledBack) and len(self._problems) >= len(self._members):
                 raise
-            said = "; ".join(f"{where}: {problem}" for where, problem in self._problems.items())
-            raise LogUnavailable(f"no member of etcd carried out the request: {said}") from error
+            summary = "; ".join(
+                f"{endpoint}: {problem}" for endpoint, problem in self._problems.items()
+            )
+            raise LogUnavailable(f"no member of etcd carried out the request: {summary}") from error
         self._problems.clear()
-        return found
+        return result
 
     def _pass_over(self, member: EtcdMember) -> None:
-        """Ask the others first from now on."""
+        """Move a member to the end of the order of preference."""
         if member in self._members:
             self._members.remove(member)
             self._members.append(member)
 
     def _recognise(self, status: MemberStatus) -> None:
-        """Nothing may be asked of a member of another cluster, where other decisions stand."""
+        """Reject a member of another or a restored cluster, which holds different decisions."""
         known = self._known
         if known is None or (known.surplus is None and known.cluster == status.cluster):
             self._known = status
         elif status.cluster != known.cluster:
             raise ConfigurationError(
-                f"etcd at {status.endpoint} is of cluster {status.cluster:x}, at "
-                f"{known.endpoint} of {known.cluster:x}: name members of one cluster; "
-                "if this one was made anew, its data is lost"
+                f"etcd at {status.endpoint} belongs to cluster {status.cluster:x}, but "
+                f"{known.endpoint} to {known.cluster:x}: name members of one cluster; if this one "
+                "was recreated, its data is lost"
             )
         elif not status.continues(known.cluster, known.surplus):
             raise StoreRolledBack(
@@ -230,12 +237,13 @@ class Etcd:
             )
 
     async def _connect_all(self) -> None:
-        """See that nothing is set up wrong. One that is silent for half of an attempt may be away,
-        and is asked last.
+        """Connect to all members to detect misconfiguration early.
+
+        A member that does not respond within half an attempt may be down, and is demoted.
         """
-        give_up = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds) / 2
+        deadline = asyncio.get_running_loop().time() + min(_ATTEMPT_SECONDS, self._seconds) / 2
         members = tuple(self._members)
-        connecting = (member.connect(give_up) for member in members)
+        connecting = (member.connect(deadline) for member in members)
         outcomes = await asyncio.gather(*connecting, return_exceptions=True)
         for member, outcome in zip(members, outcomes, strict=True):
             if isinstance(outcome, BaseException):
@@ -251,22 +259,22 @@ class Etcd:
             raise LogUnavailable("etcd's client is not open")
 
 
-def _inside(done: Performed) -> Performed:
-    """The answer to the step in the outermost one, with the revision of that."""
-    (answer,) = done.answers
-    assert isinstance(answer, Performed)
-    return msgspec.structs.replace(answer, revision=done.revision)
+def _inside(result: Performed) -> Performed:
+    """Return the result of the transaction that `_wrap_for_quota` wrapped, with the revision."""
+    (response,) = result.answers
+    assert isinstance(response, Performed)
+    return msgspec.structs.replace(response, revision=result.revision)
 
 
-async def _status(member: EtcdMember, give_up: float) -> MemberStatus:
+async def _status(member: EtcdMember, deadline: float) -> MemberStatus:
     try:
-        return await member.status(give_up)
+        return await member.status(deadline)
     except (EtcdRefusal, LogUnavailable, ConfigurationError) as error:
         return MemberStatus(member.endpoint, failure=one_line(error))
 
 
 def _permission(prefix: str) -> Conditional:
-    """Writes nothing ever, and is refused to who may not read and write below the prefix."""
+    """Return a transaction that never writes, but needs read and write access to the prefix."""
     key, end = f"{prefix}/".encode(), f"{prefix}0".encode()
     return Conditional(
         compares=(Compare(key, Target.CREATED, Relation.LESS, 0),),

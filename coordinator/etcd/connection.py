@@ -1,6 +1,6 @@
-"""One connection to one member of etcd, over which calls of gRPC go side by side.
+"""A gRPC connection to one etcd member, which multiplexes concurrent calls.
 
-It speaks HTTP/2 by the library `h2`: after a `fork()` grpcio works no more in the child.
+It is built on the HTTP/2 library `h2`, because grpcio stops working in the child after `fork()`.
 """
 
 from __future__ import annotations
@@ -34,34 +34,34 @@ from syncpoint.coordinator.stores.place import host_and_port
 
 _KEYS = b"/etcdserverpb.KV/"
 _WINDOW = 1 << 24
-"""So many bytes of answers may be on their way."""
+"""The HTTP/2 flow-control window for responses."""
 _STREAMS_MOST = (1 << 30) - 1
-"""The number of a stream has 31 bits, and a client takes the odd ones."""
+"""Stream ids have 31 bits, and a client uses the odd ones."""
 
 
 class _Call:
-    """One request on its way; `unsent` is what the server had no room for yet."""
+    """A call in progress. `unsent` is the part of the request held back by flow control."""
 
-    def __init__(self, body: bytes, answer: asyncio.Future[None]) -> None:
+    def __init__(self, body: bytes, completed: asyncio.Future[None]) -> None:
         self.unsent = memoryview(body)
-        self.answer = answer
+        self.answer = completed
         self.headers: dict[bytes, bytes] = {}
         self.body = bytearray()
 
 
 class Connection(asyncio.Protocol):
-    """Made by `connect`; belongs to the event loop on which it was made."""
+    """A gRPC connection. Create it with `connect`; it is bound to that event loop."""
 
     def __init__(self, authority: str, secure: bool) -> None:
-        # Nothing here comes from a user but the token, which etcd has made.
-        own = H2Configuration(
+        # Validation is unnecessary: the only variable header is the token, which etcd generated.
+        config = H2Configuration(
             header_encoding=None,
             validate_outbound_headers=False,
             normalize_outbound_headers=False,
             validate_inbound_headers=False,
             normalize_inbound_headers=False,
         )
-        self._http2 = H2Connection(own)
+        self._http2 = H2Connection(config)
         self._http2.local_settings = Settings(
             initial_values={SettingCodes.ENABLE_PUSH: 0, SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW}
         )
@@ -76,7 +76,7 @@ class Connection(asyncio.Protocol):
         ]
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        # What has gone wrong, if anything: as a result, since it may be that nobody waits any more.
+        # An error is stored as the result, not raised, because there may be no waiter left.
         self._ready: asyncio.Future[Exception | None] = self._loop.create_future()
         self._calls: dict[int, _Call] = {}
         self._begun = 0
@@ -85,9 +85,9 @@ class Connection(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, endpoint: str, tls: ssl.SSLContext | None) -> Connection:
-        """Return once the member has shown that it speaks HTTP/2.
+        """Connect, and wait until the member has shown that it speaks HTTP/2.
 
-        Raises `OSError`, of which `ssl.SSLError` is one, and h2's `ProtocolError`.
+        Raises `OSError`, including `ssl.SSLError`, and h2's `ProtocolError`.
         """
         host, port = host_and_port(endpoint)
         _, connection = await asyncio.get_running_loop().create_connection(
@@ -109,20 +109,28 @@ class Connection(asyncio.Protocol):
 
     @property
     def has_rested(self) -> bool:
-        """For so long that somebody on the way may have dropped it."""
+        """True if the connection has been idle so long that a firewall may have dropped it."""
         return not self._calls and self._loop.time() - self._heard_at > IDLE_SECONDS_MOST
 
     async def call(self, method: bytes, request: bytes, give_up: float, token: str = "") -> bytes:
-        """Send a message and return the one that comes back.
+        """Send a unary request and return its response.
 
-        `method` is such as `/etcdserverpb.KV/Txn`, `token` proves who asks. Raises `EtcdRefusal`,
-        and `LogUnavailable` if there is no answer until the loop's clock says `give_up`: the member
-        may have acted on the request, or may yet. One that was silent all the time loses the
-        connection.
+        If nothing at all is received before the deadline, the connection is closed.
+
+        Args:
+            method: The gRPC method, such as `/etcdserverpb.KV/Txn`.
+            request: The encoded request.
+            deadline: A time on the event loop's clock.
+            token: The authentication token, if any.
+
+        Raises:
+            EtcdError: The member responded with an error.
+            LogUnavailable: There was no response in time. The request may have been applied, or may
+                still be.
         """
         headers = [(b":path", method), *self._headers]
         if method.startswith(_KEYS):
-            # A member that knows of no leader says so at once then.
+            # Makes a member without a leader fail immediately.
             headers.append((b"hasleader", b"true"))
         if token:
             headers.append((b"token", token.encode()))
@@ -132,31 +140,33 @@ class Connection(asyncio.Protocol):
             stream = self._http2.get_next_available_stream_id()
             self._http2.send_headers(stream, headers)
         except ProtocolError as error:
-            raise LogUnavailable(f"it takes no more requests: {one_line(error)}") from error
+            raise LogUnavailable(
+                f"the connection accepts no more requests: {one_line(error)}"
+            ) from error
         self._begun += 1
         body = b"\0" + len(request).to_bytes(4, "big") + request
         call = self._calls[stream] = _Call(body, self._loop.create_future())
         self._send_body(stream, call)
         self._flush()
-        heard = self._messages_heard
+        receive_count = self._messages_heard
         try:
             async with asyncio.timeout_at(give_up):
                 await call.answer
             return _message(call)
         except TimeoutError as error:
-            if self._messages_heard == heard:
-                # One that is cut off or paused can keep a connection open for a very long time.
-                self.close("it is silent")
+            if self._messages_heard == receive_count:
+                # A partitioned or paused member can keep a connection open for a very long time.
+                self.close("the server is not responding")
             raise LogUnavailable("it did not answer in time") from error
         finally:
-            if self._calls.pop(stream, None) is not None:  # nobody waits for the answer any more
+            if self._calls.pop(stream, None) is not None:  # the call was abandoned
                 self._http2.reset_stream(stream, ErrorCodes.CANCEL)
                 self._flush()
 
-    def close(self, reason: str = "it was closed here") -> None:
-        """Fail what is under way, and cut the connection."""
+    def close(self, reason: str = "the client closed the connection") -> None:
+        """Fail the calls in progress, and abort the connection."""
         if self._loop.is_closed():
-            return  # and with it all that belonged to it
+            return  # the transport and the futures ended with the loop
         calls, self._calls = self._calls, {}
         for call in calls.values():
             _fail(call, reason)
@@ -164,7 +174,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # That of uvloop is none of asyncio's classes, though it does the same.
+        # uvloop's transport is compatible with asyncio's, but is not a subclass.
         self._transport = cast(asyncio.Transport, transport)
         keep_alive(transport)
         self._flush()
@@ -174,13 +184,13 @@ class Connection(asyncio.Protocol):
         self._heard_at = self._loop.time()
         try:
             if self._messages_heard == 1 and data.startswith(b"HTTP/1"):
-                # `h2` would take it for the beginning of a long frame, and wait for the rest.
+                # `h2` would read this as the start of a long frame, and wait for the rest.
                 raise ProtocolError("it speaks HTTP/1")
             for event in self._http2.receive_data(data):
                 self._handle(event)
         except ProtocolError as error:
             self._be_ready(error)
-            self.close(f"it breaks the rules of HTTP/2: {one_line(error)}")
+            self.close(f"HTTP/2 protocol error: {one_line(error)}")
             return
         self._flush()
 
@@ -208,25 +218,25 @@ class Connection(asyncio.Protocol):
                     call.answer.set_result(None)
             case StreamReset():
                 if call := self._calls.pop(event.stream_id, None):
-                    _fail(call, f"it gave up (HTTP/2 code {event.error_code})")
+                    _fail(call, f"the server reset the stream (HTTP/2 code {event.error_code})")
             case RemoteSettingsChanged() | WindowUpdated():
                 self._be_ready(None)
                 for stream, call in self._calls.items():
                     self._send_body(stream, call)
             case ConnectionTerminated():
-                # It would answer what it has begun, but `h2` reads nothing more.
-                said = (event.additional_data or b"").decode(errors="replace")
-                self.close(f"it is ending: {said or event.error_code}")
+                # The server would finish the calls that it has started, but `h2` stops reading.
+                detail = (event.additional_data or b"").decode(errors="replace")
+                self.close(f"the server is closing the connection: {detail or event.error_code}")
 
     def _send_body(self, stream: int, call: _Call) -> None:
-        """As much of what is unsent as the server has room for."""
+        """Send as much of the request as the flow-control window allows."""
         while call.unsent:
-            room = self._http2.local_flow_control_window(stream)
-            room = min(room, self._http2.max_outbound_frame_size)
-            if room <= 0:
+            window = self._http2.local_flow_control_window(stream)
+            window = min(window, self._http2.max_outbound_frame_size)
+            if window <= 0:
                 return
-            piece, call.unsent = call.unsent[:room], call.unsent[room:]
-            self._http2.send_data(stream, piece, end_stream=not call.unsent)
+            chunk, call.unsent = call.unsent[:window], call.unsent[window:]
+            self._http2.send_data(stream, chunk, end_stream=not call.unsent)
 
     def _flush(self) -> None:
         if self._transport is None or self._transport.is_closing():
@@ -241,12 +251,12 @@ def _fail(call: _Call, reason: str) -> None:
 
 
 def _message(call: _Call) -> bytes:
-    """What gRPC has packed into the answer."""
+    """Return the message of a completed call, or raise its error."""
     status = call.headers.get(b"grpc-status")
     if status is None:
         code = call.headers.get(b":status", b"?").decode(errors="replace")
-        raise LogUnavailable(f"it answered as no server of gRPC does, with HTTP status {code}")
+        raise LogUnavailable(f"the response is not gRPC and has HTTP status {code}")
     if status != b"0":
-        words = unquote(call.headers.get(b"grpc-message", b"").decode(errors="replace"))
-        raise EtcdRefusal(words or f"gRPC status {status.decode(errors='replace')}")
+        message = unquote(call.headers.get(b"grpc-message", b"").decode(errors="replace"))
+        raise EtcdRefusal(message or f"gRPC status {status.decode(errors='replace')}")
     return bytes(call.body[5:])

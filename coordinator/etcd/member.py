@@ -1,11 +1,10 @@
-"""One member of etcd at its endpoint: connected when it is needed, and known before it is used."""
+"""The client's state for one etcd member: connection, authentication token and identity check."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -28,30 +27,30 @@ _GET = b"/etcdserverpb.KV/Range"
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 
 _CONNECT_SECONDS = 2.0
-"""So long a connection may take to be made, until another attempt has better prospects."""
+"""Timeout for connecting, after which a new attempt is more likely to succeed."""
 
 _Ask = Callable[[bytes, bytes], Awaitable[bytes]]
-"""Sends a request by its method, and returns what comes back."""
+"""Takes a gRPC method and a request, and returns the response."""
 
 
 class EtcdMember:
-    """Belongs to the event loop on which it was made.
+    """One etcd member, connected on demand. Bound to the event loop on which it was created.
 
-    `recognise` is told what the member says of itself whenever it is connected, before anything is
-    asked of it, and raises `ConfigurationError` if it is not one that was meant.
+    `verify_identity` is called with the member's status on every new connection, before any other
+    request. It raises `ConfigurationError` if the member does not belong to the expected cluster.
     """
 
     def __init__(
         self,
         endpoint: str,
-        place: EtcdPlace,
+        url: EtcdPlace,
         tls: ssl.SSLContext | None,
-        recognise: Callable[[MemberStatus], None],
+        verify_identity: Callable[[MemberStatus], None],
     ) -> None:
         self.endpoint = endpoint
-        self._place = place
+        self._place = url
         self._tls = tls
-        self._recognise = recognise
+        self._recognise = verify_identity
         self._connection: Connection | None = None
         self._connecting: asyncio.Task[Connection] | None = None
         self._renewing = asyncio.Lock()
@@ -60,28 +59,28 @@ class EtcdMember:
     async def call(
         self, method: bytes, request: bytes, give_up: float, *, connect_until: float
     ) -> bytes:
-        """One request, and what comes back; times are of the loop's clock.
+        """Send one request and return its response. Deadlines use the event loop's clock.
 
-        Raises `EtcdRefusal` and `LogUnavailable` as `Connection.call` does, and
-        `ConfigurationError` for what somebody must mend before this endpoint can be used.
+        Raises `EtcdError` and `LogUnavailable` as `GrpcConnection.call` does, and
+        `ConfigurationError` if an operator must fix something before this endpoint can be used.
         """
         connection = await self.connect(connect_until)
         token = self._token
         try:
             return await connection.call(method, request, give_up, token)
-        except EtcdRefusal as refusal:
-            if refusal.remedy is not Remedy.TOKEN or not token:
+        except EtcdRefusal as error:
+            if error.remedy is not Remedy.TOKEN or not token:
                 raise
         async with self._renewing:
             if self._token == token:
                 self._token = await self._authenticate(connection, give_up)
         return await connection.call(method, request, give_up, self._token)
 
-    async def connect(self, give_up: float) -> Connection:
-        """The open connection, made first if there is none. Raises as `call` does.
+    async def connect(self, deadline: float) -> Connection:
+        """Return the open connection, connecting first if necessary. Raises as `call` does.
 
-        One that is not there in time is made all the same, for the next request: a login alone can
-        take longer than a request may, and would be begun again and again.
+        Connecting continues in the background after the deadline, for the next request. A login
+        alone can take longer than a request may, and would otherwise be restarted indefinitely.
         """
         if (connection := self._at_hand()) is not None:
             return connection
@@ -90,10 +89,10 @@ class EtcdMember:
             self.close()
             self._connecting = connecting = asyncio.create_task(self._connect())
             connecting.add_done_callback(_look_at)
-        left = give_up - asyncio.get_running_loop().time()
-        await asyncio.wait({connecting}, timeout=max(left, 0.0))
+        remaining = deadline - asyncio.get_running_loop().time()
+        await asyncio.wait({connecting}, timeout=max(remaining, 0.0))
         if connecting.cancelled():
-            raise LogUnavailable("it was closed here")
+            raise LogUnavailable("the client closed the connection")
         if not connecting.done():
             raise LogUnavailable(self._late())
         return connecting.result()
@@ -107,34 +106,34 @@ class EtcdMember:
             return None
         return connection
 
-    async def status(self, give_up: float) -> MemberStatus:
-        """What it says of itself. Raises as `call` does."""
+    async def status(self, deadline: float) -> MemberStatus:
+        """Return the member's status. Raises as `call` does."""
 
         async def ask(method: bytes, request: bytes) -> bytes:
-            return await self.call(method, request, give_up, connect_until=give_up)
+            return await self.call(method, request, deadline, connect_until=deadline)
 
-        status = await self._ask_status(ask, give_up)
+        status = await self._ask_status(ask, deadline)
         if status.only_root and (alarm := await read_alarm(self._place, self.endpoint)):
             return msgspec.structs.replace(status, errors=(f"alarm:{alarm}",))
         return status
 
     def close(self) -> None:
-        """Cut the connection, or stop making it; what is under way fails."""
+        """Close the connection or stop connecting. Requests in progress fail."""
         if self._connecting is not None and not self._connecting.get_loop().is_closed():
             self._connecting.cancel()
         if self._connection is not None:
             self._connection.close()
 
     async def _connect(self) -> Connection:
-        give_up = asyncio.get_running_loop().time() + _CONNECT_SECONDS
+        deadline = asyncio.get_running_loop().time() + _CONNECT_SECONDS
         try:
-            async with asyncio.timeout_at(give_up):
-                self._connection = await self._shake_hands(give_up)
+            async with asyncio.timeout_at(deadline):
+                self._connection = await self._shake_hands(deadline)
                 return self._connection
         except TimeoutError as error:
             raise LogUnavailable(self._late()) from error
 
-    async def _shake_hands(self, give_up: float) -> Connection:
+    async def _shake_hands(self, deadline: float) -> Connection:
         from h2.exceptions import ProtocolError
 
         from syncpoint.coordinator.etcd.connection import Connection
@@ -150,65 +149,71 @@ class EtcdMember:
             ) from error
         except OSError as error:
             other = "without TLS (etcd://)" if self._tls else "with TLS (etcds://)"
-            cut = f"it cut the connection at once, as one {other} does"
-            raise LogUnavailable(one_line(error) or cut) from error
+            hint = f"the server closed the connection immediately, as a server {other} does"
+            raise LogUnavailable(one_line(error) or hint) from error
         try:
-            self._token = await self._authenticate(connection, give_up)
-            ask = partial(connection.call, give_up=give_up, token=self._token)
-            self._recognise(await self._ask_status(ask, give_up))
+            self._token = await self._authenticate(connection, deadline)
+            token = self._token
+
+            def rpc(method: bytes, request: bytes) -> Awaitable[bytes]:
+                return connection.call(method, request, deadline, token)
+
+            self._recognise(await self._ask_status(rpc, deadline))
         except BaseException:
             connection.close()
             raise
         return connection
 
-    async def _ask_status(self, ask: _Ask, give_up: float) -> MemberStatus:
-        """Where only root is told, as by 3.6.0 to 3.6.11, it is what everybody may see."""
+    async def _ask_status(self, ask: _Ask, deadline: float) -> MemberStatus:
+        """Query the status. If only root may (etcd 3.6.0 to 3.6.11), derive it from the metrics."""
         try:
             return status_answer(self.endpoint, await ask(_STATUS, b""))
-        except EtcdRefusal as refusal:
-            if refusal.remedy is not Remedy.RIGHT:
+        except EtcdRefusal as error:
+            if error.remedy is not Remedy.RIGHT:
                 raise
-        # Who may read the log learns from any answer which cluster has given it.
-        answer = await ask(_GET, get_request(Get(f"{self._place.prefix}/".encode())))
-        left = give_up - asyncio.get_running_loop().time()  # it is not worth all of that
-        page = await read_metrics(self._place, self.endpoint, seconds=left / 2)
-        return _status_shown(self.endpoint, header(answer), page)
+        # Any user who may read the log learns the cluster id from a response header.
+        response = await ask(_GET, get_request(Get(f"{self._place.prefix}/".encode())))
+        remaining = deadline - asyncio.get_running_loop().time()  # the metrics get only half of it
+        metrics = await read_metrics(self._place, self.endpoint, seconds=remaining / 2)
+        return _status_shown(self.endpoint, header(response), metrics)
 
-    async def _authenticate(self, connection: Connection, give_up: float) -> str:
-        """A new token, where there is a user and etcd wants to know."""
+    async def _authenticate(self, connection: Connection, deadline: float) -> str:
+        """Return a new token; empty if the URL has no user or etcd has authentication disabled."""
         if not self._place.user:
             return ""
         request = authentication_request(self._place.user, self._place.password or "")
         try:
-            return token_answer(await connection.call(_AUTHENTICATE, request, give_up))
-        except EtcdRefusal as refusal:
-            if refusal.remedy is Remedy.NO_TOKEN:
+            return token_answer(await connection.call(_AUTHENTICATE, request, deadline))
+        except EtcdRefusal as error:
+            if error.remedy is Remedy.NO_TOKEN:
                 return ""
             raise
 
 
 def _look_at(connecting: asyncio.Task[Connection]) -> None:
-    """Whoever waited may have given up, and asyncio would complain that nobody knows of it."""
+    """Retrieve the exception, which asyncio would log if all waiters have timed out."""
     if not connecting.cancelled():
         connecting.exception()
 
 
-def _status_shown(endpoint: str, who: Header, page: Metrics | None) -> MemberStatus:
-    """The same for who is not told it."""
+def _status_shown(endpoint: str, response_header: Header, metrics: Metrics | None) -> MemberStatus:
+    """Build a status for a user who may not call the Status method."""
     status = MemberStatus(
         endpoint,
-        cluster=who.cluster,
-        member=who.member,
-        term=who.term,
+        cluster=response_header.cluster,
+        member=response_header.member,
+        term=response_header.term,
         surplus=None,
         only_root=True,
     )
-    if page is None:
+    if metrics is None:
         return status
     return msgspec.structs.replace(
         status,
-        version=page.version,
-        size=page.size,
-        quota=page.quota or None,
-        surplus=page.applied - page.revision if page.applied and page.revision else None,
+        version=metrics.version,
+        size=metrics.size,
+        quota=metrics.quota or None,
+        surplus=metrics.applied - metrics.revision
+        if metrics.applied and metrics.revision
+        else None,
     )

@@ -1,6 +1,6 @@
-"""What a member of etcd shows to everybody who reaches its port, on the pages of its HTTP server.
+"""Reads of an etcd member's unauthenticated HTTP endpoints, such as `/metrics` and `/health`.
 
-They tell what its interface keeps from all users but root, or does not have at all.
+They provide information that the gRPC API restricts to root, or does not offer at all.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ _FIELDS = {
 
 
 class Metrics(msgspec.Struct, frozen=True):
-    """Of the page `/metrics`; sizes are in bytes, and 0 or empty is what it does not tell.
+    """Values from `/metrics`. Sizes are in bytes; a value that is not reported is 0 or empty.
 
-    `applied` entries have made `revision`; `synced` is how often its disk was. `compacted` is when
-    it last dropped former values, since it was started, in seconds since the epoch. Its clock is
-    `ahead` of ours by so many seconds.
+    Attributes:
+        clock_offset: Seconds by which the member's clock is ahead of this machine's.
+        synced: Number of WAL fsyncs.
+        applied: Number of Raft entries applied, which have produced `revision`.
+        compacted: Unix time of the last compaction since the member started.
     """
 
     ahead: float
@@ -50,54 +52,52 @@ class Metrics(msgspec.Struct, frozen=True):
 
 
 async def read_metrics(
-    place: EtcdPlace, endpoint: str, *, seconds: float = ANSWER_SECONDS
+    url: EtcdPlace, endpoint: str, *, seconds: float = ANSWER_SECONDS
 ) -> Metrics | None:
-    """None where there is no such page, or it cannot be read in time."""
+    """Return a member's metrics, or None if they are missing or cannot be read in time."""
     try:
-        headers, page = await _read(place, endpoint, "/metrics", seconds)
+        headers, body = await _read(url, endpoint, "/metrics", seconds)
         date = parsedate_to_datetime(headers["Date"] or "")
-        found: dict[str, Any] = {}
-        for line in page.decode().splitlines():
+        fields: dict[str, Any] = {}
+        for line in body.decode().splitlines():
             name, _, value = line.rpartition(" ")
             if name in _FIELDS:
-                found[_FIELDS[name]] = int(float(value))
+                fields[_FIELDS[name]] = int(float(value))
             elif name.startswith(_VERSION):
-                found["version"] = name.removeprefix(_VERSION).partition('"')[0]
-        return Metrics(ahead=date.timestamp() - time.time(), **found)
+                fields["version"] = name.removeprefix(_VERSION).partition('"')[0]
+        return Metrics(ahead=date.timestamp() - time.time(), **fields)
     except (OSError, ValueError, TypeError):
         return None
 
 
-async def read_clock(place: EtcdPlace, endpoint: str, seconds: float) -> int:
+async def read_clock(url: EtcdPlace, endpoint: str, seconds: float) -> int:
     """Return the member's time in milliseconds since the epoch, rounded down to a second."""
-    headers, _ = await _read(place, endpoint, "/version", seconds)
+    headers, _ = await _read(url, endpoint, "/version", seconds)
     return int(parsedate_to_datetime(headers["Date"] or "").timestamp() * 1000)
 
 
-async def read_alarm(place: EtcdPlace, endpoint: str) -> str:
-    """The alarm that it has raised, such as NOSPACE; empty if there is none, or it does not say."""
+async def read_alarm(url: EtcdPlace, endpoint: str) -> str:
+    """Return the member's active alarm, such as NOSPACE; empty if it reports none."""
     try:
-        _, page = await _read(place, endpoint, "/health?serializable=true", ANSWER_SECONDS)
-        reason = str(msgspec.json.decode(page, type=dict[str, str]).get("reason", ""))
+        _, body = await _read(url, endpoint, "/health?serializable=true", ANSWER_SECONDS)
+        reason = str(msgspec.json.decode(body, type=dict[str, str]).get("reason", ""))
     except (OSError, ValueError):
         return ""
     return reason.removeprefix("ALARM ") if reason.startswith("ALARM ") else ""
 
 
-async def _read(
-    place: EtcdPlace, endpoint: str, path: str, seconds: float
-) -> tuple[Message, bytes]:
-    """The headers and the content of a page, whatever its status is."""
-    context = tls_context(place)
+async def _read(url: EtcdPlace, endpoint: str, path: str, seconds: float) -> tuple[Message, bytes]:
+    """Return the headers and body of a GET request, regardless of the status code."""
+    context = tls_context(url)
     if context is not None:
         context.set_alpn_protocols(["http/1.1"])
     async with asyncio.timeout(seconds):
         reader, writer = await asyncio.open_connection(*host_and_port(endpoint), ssl=context)
         try:
-            # With version 1.0 the answer ends where the connection does.
+            # With HTTP/1.0 the response ends when the connection closes.
             writer.write(f"GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())
-            answer = await reader.read()
+            response = await reader.read()
         finally:
             writer.transport.abort()
-    head, _, content = answer.partition(b"\r\n\r\n")
+    head, _, content = response.partition(b"\r\n\r\n")
     return message_from_bytes(head.partition(b"\r\n")[2]), content

@@ -1,4 +1,4 @@
-"""Where an etcd is and how to get in, as a URL says it."""
+"""The URL of an etcd cluster."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What etcd's errors mean, and what helps.
+"""Classification of etcd's errors.
 
-The codes of etcd's errors are shared by many causes, so its words decide, as in its own clients;
-they are those of `api/v3rpc/rpctypes/error.go` in its repository. After words that are not known
-here the request is made again.
+Many causes share a gRPC status code, so errors are classified by their message, as etcd's own
+clients do. The messages are from `api/v3rpc/rpctypes/error.go` in etcd's repository. Unknown errors
+are retried.
 """
 
 from __future__ import annotations
@@ -14,49 +14,49 @@ from syncpoint.coordinator.etcd.place import EtcdPlace
 
 
 class Remedy(Enum):
-    """What helps after a refusal."""
+    """The category of an etcd error, which determines how the client reacts."""
 
     AGAIN = auto()
-    """To ask again, another member or this one a little later."""
+    """Retry on another member, or on this one later."""
     TOKEN = auto()
-    """A new token."""
+    """Authenticate again."""
     NO_TOKEN = auto()
-    """To go on without a token: it has no users."""
+    """Continue without a token."""
     ROOM = auto()
-    """To make room: the quota is reached."""
+    """The quota is exhausted, and an operator must free space."""
     RIGHT = auto()
-    """To be given a right, or to do without."""
+    """The user lacks a permission."""
     PERSON = auto()
-    """To mend what is set up wrong."""
+    """An operator must fix the configuration."""
     NONE = auto()
-    """Nothing is left to do: it was done before."""
+    """The revision is compacted or in the future, so there is nothing to compact."""
 
 
 class DoneBefore(Exception):
-    """There was nothing left to do."""
+    """The requested revision has been compacted, or does not exist yet."""
 
 
 class EtcdRefusal(Exception):
-    """Of one member: it answered with an error, in etcd's own words.
+    """An error response from one member, with etcd's message.
 
-    What was asked for may have been done all the same.
+    The request may have been applied nevertheless.
     """
 
-    def __init__(self, words: str) -> None:
-        super().__init__(words)
-        known = (each for part, each in _KNOWN.items() if part in words)
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        known = (entry for fragment, entry in _KNOWN.items() if fragment in message)
         self.remedy, self._advice = next(known, (Remedy.AGAIN, ""))
 
-    def as_told(self, endpoint: str, place: EtcdPlace) -> Exception:
-        """What the caller of the client is to hear of it."""
-        remedy = self.remedy
-        if remedy is Remedy.AGAIN or (remedy is Remedy.TOKEN and place.user):
+    def as_told(self, endpoint: str, url: EtcdPlace) -> Exception:
+        """Return the exception that the client raises to its caller for this error."""
+        error_kind = self.remedy
+        if error_kind is Remedy.AGAIN or (error_kind is Remedy.TOKEN and url.user):
             return LogUnavailable(str(self))
-        if remedy is Remedy.NONE:
+        if error_kind is Remedy.NONE:
             return DoneBefore(str(self))
-        kind = LogFull if remedy is Remedy.ROOM else ConfigurationError
-        advice = self._advice.format(prefix=place.prefix)
-        return kind(f"etcd at {endpoint} refused: {self}: {advice}")
+        error_type = LogFull if error_kind is Remedy.ROOM else ConfigurationError
+        advice = self._advice.format(prefix=url.prefix)
+        return error_type(f"etcd at {endpoint} refused: {self}: {advice}")
 
 
 _SIZE = "raise --max-request-bytes of etcd, which is 1.5 MB by default, or record less at once"
@@ -73,7 +73,7 @@ _KNOWN = {
     ),
     "authentication failed": (
         Remedy.PERSON,
-        "mend user:password@ in its URL; there @ : / are written as %40 %3A %2F",
+        "correct user:password@ in its URL; write @ : / in them as %40 %3A %2F",
     ),
     "permission denied": (
         Remedy.RIGHT,
@@ -82,14 +82,17 @@ _KNOWN = {
     ),
     "database space exceeded": (
         Remedy.ROOM,
-        "make room (etcdctl compact, then defrag) or raise --quota-backend-bytes, and then etcdctl "
-        "alarm disarm",
+        "free space (etcdctl compact, then defrag) or raise --quota-backend-bytes, and then run "
+        "etcdctl alarm disarm",
     ),
     "too many operations in txn request": (
         Remedy.PERSON,
-        "a step has at most 128, with those inside it, or what --max-txn-ops says",
+        "a transaction may have at most 128, including nested ones, or the value of --max-txn-ops",
     ),
-    "duplicate key given in txn request": (Remedy.PERSON, "a step writes a key at most once"),
+    "duplicate key given in txn request": (
+        Remedy.PERSON,
+        "a transaction may write a key only once",
+    ),
     "request is too large": (Remedy.PERSON, _SIZE),
     "received message larger than max": (Remedy.PERSON, _SIZE),
 }

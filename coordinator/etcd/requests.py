@@ -1,8 +1,8 @@
-"""The few requests of etcd's API that are needed, as protocol buffers, written by hand.
+"""Direct protobuf encoding of the few etcd requests that the log needs.
 
-The general library makes an object of every field. A decision log sends steps of hundreds of small
-operations, where that costs ten times as much as these functions do; and two packages that both
-bring etcd's definitions cannot be imported together. The numbers of the fields are those of
+The protobuf library creates an object for every field. A decision log sends transactions of
+hundreds of small operations, for which that costs ten times as much as these functions. Also, two
+packages that both bundle etcd's definitions cannot be imported together. Field numbers are from
 `api/etcdserverpb/rpc.proto` in etcd's repository.
 """
 
@@ -26,17 +26,14 @@ _KEPT = range(1 << 16)
 
 
 class _Numbers(dict[int, bytes]):
-    """Numbers as they are written: seven bits a byte, the lowest first, 128 in all but the last.
-
-    Small ones, mostly lengths, are kept once they were asked for.
-    """
+    """Maps integers to protobuf varints, and caches the small ones, which are mostly lengths."""
 
     def __missing__(self, number: int) -> bytes:
-        encoded, left = bytearray(), number & _UNSIGNED
-        while left > 127:
-            encoded.append(left & 127 | 128)
-            left >>= 7
-        encoded.append(left)
+        encoded, remaining = bytearray(), number & _UNSIGNED
+        while remaining > 127:
+            encoded.append(remaining & 127 | 128)
+            remaining >>= 7
+        encoded.append(remaining)
         if number in _KEPT:
             self[number] = bytes(encoded)
         return bytes(encoded)
@@ -45,23 +42,23 @@ class _Numbers(dict[int, bytes]):
 _NUMBERS = _Numbers()
 
 
-def step_request(step: Conditional) -> bytes:
-    """A `TxnRequest`."""
+def step_request(txn: Conditional) -> bytes:
+    """Encode a `TxnRequest`."""
     parts: list[bytes] = []
-    for compare in step.compares:
+    for compare in txn.compares:
         content = _compare(compare)
         parts += (b"\x0a", _NUMBERS[len(content)], content)
-    for side, operations in ((b"\x12", step.then), (b"\x1a", step.otherwise)):
+    for branch_tag, operations in ((b"\x12", txn.then), (b"\x1a", txn.otherwise)):
         for operation in operations:
             tag, encode = _OPERATIONS[type(operation)]
             content = encode(operation)
             size = _NUMBERS[len(content)]
-            parts += (side, _NUMBERS[1 + len(size) + len(content)], tag, size, content)
+            parts += (branch_tag, _NUMBERS[1 + len(size) + len(content)], tag, size, content)
     return b"".join(parts)
 
 
 def get_request(get: Get) -> bytes:
-    """A `RangeRequest`, linearizable as it is by default."""
+    """Encode a `RangeRequest`, which is linearizable by default."""
     request = b"\x0a%b%b" % (_NUMBERS[len(get.key)], get.key)
     if get.end:
         request += b"\x12%b%b" % (_NUMBERS[len(get.end)], get.end)
@@ -77,12 +74,12 @@ def get_request(get: Get) -> bytes:
 
 
 def compaction_request(revision: int) -> bytes:
-    """A `CompactionRequest`."""
+    """Encode a `CompactionRequest`."""
     return b"\x08" + _NUMBERS[revision]
 
 
 def authentication_request(user: str, password: str) -> bytes:
-    """An `AuthenticateRequest`."""
+    """Encode an `AuthenticateRequest`."""
     name, secret = user.encode(), password.encode()
     return b"\x0a%b%b\x12%b%b" % (_NUMBERS[len(name)], name, _NUMBERS[len(secret)], secret)
 
@@ -93,18 +90,18 @@ def _put(put: Put) -> bytes:
     return request + b"\x18" + _NUMBERS[put.lease] if put.lease else request
 
 
-def _register(new: Register) -> bytes:
-    """The same bytes as of a `Conditional`."""
-    key = b"%b%b" % (_NUMBERS[len(new.key)], new.key)
-    compare = b"\x08\x00\x10\x01\x1a%b\x28\x00" % key  # its `created` is 0
-    request = b"\x0a%b%b%b" % (_NUMBERS[len(compare)], compare, _put_of(key, new.value))
-    if not new.rest:
+def _register(put: Register) -> bytes:
+    """Encode a `PutIfAbsent` to the same bytes as the equivalent `KVTransaction`."""
+    key = b"%b%b" % (_NUMBERS[len(put.key)], put.key)
+    compare = b"\x08\x00\x10\x01\x1a%b\x28\x00" % key  # create_revision == 0
+    request = b"\x0a%b%b%b" % (_NUMBERS[len(compare)], compare, _put_of(key, put.value))
+    if not put.rest:
         return request
-    return request + _put_of(b"%b%b" % (_NUMBERS[len(new.beside)], new.beside), new.rest)
+    return request + _put_of(b"%b%b" % (_NUMBERS[len(put.beside)], put.beside), put.rest)
 
 
 def _put_of(key: bytes, value: bytes) -> bytes:
-    """A `_put` as an operation of a step; the key comes with its length."""
+    """Encode a put in the success branch of a transaction. `key` includes its length prefix."""
     put = b"\x0a%b\x12%b%b" % (key, _NUMBERS[len(value)], value)
     size = _NUMBERS[len(put)]
     return b"\x12%b\x12%b%b" % (_NUMBERS[1 + len(size) + len(put)], size, put)
@@ -129,7 +126,7 @@ _COMPARED = {Target.VERSION: 0x20, Target.CREATED: 0x28, Target.MODIFIED: 0x30}
 
 
 def _compare(compare: Compare) -> bytes:
-    # `_value_` is `value` without the price of a descriptor written in Python.
+    # `_value_` avoids the cost of `value`, a descriptor written in Python.
     relation, target, key = compare.relation._value_, compare.target, compare.key
     start = b"\x08%c\x10%c\x1a%b%b" % (relation, target._value_, _NUMBERS[len(key)], key)
     if isinstance(compare.value, bytes):

@@ -1,4 +1,4 @@
-"""TLS to etcd: what its failures mean for the one who has to mend them."""
+"""TLS set-up for etcd, and its error messages."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from syncpoint.coordinator.etcd.place import EtcdPlace
 from syncpoint.coordinator.stores import security
 
 
-def tls_context(place: EtcdPlace) -> ssl.SSLContext | None:
-    """None without TLS. Raises `ConfigurationError` for a file that cannot be used."""
-    context = security.tls_context(place)
+def tls_context(url: EtcdPlace) -> ssl.SSLContext | None:
+    """Return a TLS context for HTTP/2, or None without TLS. Raises `ConfigurationError`."""
+    context = security.tls_context(url)
     if context is not None:
         context.set_alpn_protocols(["h2"])
     return context
 
 
 def mend_tls(endpoint: str, error: ssl.SSLError) -> ConfigurationError:
-    """What to do about a connection that failed so."""
+    """Return an error that explains a failed handshake and its fix."""
     explanation = security.explain_tls_error(EtcdPlace, error)
-    return ConfigurationError(f"no TLS with etcd at {endpoint}: {explanation}")
+    return ConfigurationError(f"TLS handshake with etcd at {endpoint} failed: {explanation}")

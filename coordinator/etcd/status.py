@@ -1,26 +1,27 @@
-"""What a member of etcd says of itself, and whether its cluster goes on with an earlier one."""
+"""The status of an etcd member, and detection of a cluster restored from a snapshot."""
 
 from __future__ import annotations
 
 import msgspec
 
 SURPLUS_SLACK = 1000
-"""Both numbers are read one after the other, while others write."""
+"""Tolerance for `surplus`, whose two terms are read at different times while clients write."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """What one endpoint says of itself; where it says nothing, `failure` has the reason.
+    """The status that one endpoint reports. Sizes are in bytes.
 
-    `leader` is the id of the member that leads, 0 where this one knows of none. Sizes are in bytes;
-    versions before 3.6 do not tell their quota. `errors` are etcd's own words, such as
-    `etcdserver: no leader` and the alarm `memberID:… alarm:NOSPACE`.
-
-    `surplus` is by how much the entries that it has applied outnumber the revisions of the store.
-    An entry makes one revision at the most, so in the life of a cluster it never falls. One that is
-    made from a snapshot keeps the revisions and begins with few entries: it starts far below. None
-    where it cannot be learned.
-
-    Some versions let `only_root` ask them. Then this is what they show to everybody else.
+    Attributes:
+        leader: The id of the leader, or 0 if this member knows of none.
+        quota: None before etcd 3.6, which does not report it.
+        errors: etcd's messages, such as `etcdserver: no leader` or `memberID:… alarm:NOSPACE`.
+        failure: The reason why the endpoint did not respond, or an empty string.
+        surplus: Applied Raft entries minus the store's revision, or None if unavailable. An entry
+            produces at most one revision, so this never decreases in a running cluster. A cluster
+            restored from a snapshot keeps the revisions but starts with few entries, so its value
+            is far lower.
+        only_root: True if this version reports its status only to root. The other fields then come
+            from unauthenticated sources.
     """
 
     endpoint: str
@@ -37,10 +38,10 @@ class MemberStatus(msgspec.Struct, frozen=True):
     only_root: bool = False
 
     def continues(self, cluster: int, surplus: int | None) -> bool:
-        """Whether it knows everything that a cluster knew which said this of itself before.
+        """Return whether the cluster has all data of one that earlier reported these values.
 
-        The id alone does not tell: a cluster that was restored from a snapshot has the former one's
-        unless somebody thought of another `--initial-cluster-token`.
+        The id alone is not enough: a cluster restored from a snapshot keeps its id unless the
+        operator chose another `--initial-cluster-token`.
         """
         if self.cluster != cluster:
             return False

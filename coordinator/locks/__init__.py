@@ -1,1 +1,1 @@
-"""Locks between processes, with tokens by which resources and decisions refuse a former holder."""
+"""Distributed locks with fencing tokens, by which resources and commits reject a stale holder."""

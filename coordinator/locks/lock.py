@@ -1,4 +1,4 @@
-"""`async with coordinator.lock(...) as lock`, and the same for threads: a lock while it is held."""
+"""The lock objects that `Coordinator.lock` and `BlockingCoordinator.lock` return."""
 
 from __future__ import annotations
 
@@ -30,50 +30,50 @@ _held_here: ContextVar[tuple[Lock, ...]] = ContextVar("syncpoint_locks", default
 
 
 class LockHome(Protocol):
-    """What a lock needs of the coordinator through which it is taken."""
+    """The part of a coordinator that its locks use."""
 
     settings: Settings
     blocking: Any
 
     def engine(self) -> Engine:
-        """The engine; raises `TransactionError` while there is none."""
+        """Return the engine. Raises `TransactionError` if the coordinator is not open."""
 
     def refuse_lock(self) -> None:
-        """Raise `TransactionError` where no lock can be taken."""
+        """Raise `TransactionError` if no lock may be acquired in the current context."""
 
 
 class Held(Protocol):
-    """What transactions and participants need of a lock: that of a block, or of a saga."""
+    """The view that transactions and participants have of a lock held by a block or a saga."""
 
     @property
     def coordinator(self) -> LockHome:
-        """Through which it was taken."""
+        """The coordinator through which the lock was acquired."""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """In the order in which they are taken."""
+        """The lock's names, in the order of acquisition."""
 
     @property
     def guards_all(self) -> bool:
-        """Every participant that can compares the token, without being asked to."""
+        """True if every participant that supports fencing checks the token automatically."""
 
     @property
     def ttl_ms(self) -> int | None:
-        """How long it lasts without renewal; None if it does not expire."""
+        """The lock's lifetime without renewal, or None if it does not expire."""
 
     @property
     def held(self) -> Sequence[HeldLock]:
-        """The names with their tickets; raises `LockLost` if they are known to be another's."""
+        """The names with their tickets. Raises `LockLost` if the lock is known to be lost."""
 
     def lose(self, name: str, reason: str) -> LockLost:
-        """It is known to be another's: from now on it is refused. Returns what to raise."""
+        """Mark the lock as lost, so that later use fails, and return the exception to raise."""
 
 
 class Lock:
-    """One or more names that this process holds, as `async with coordinator.lock(...)` gives it.
+    """A distributed lock on one or more names, from `async with coordinator.lock(...)`.
 
-    Hand it on to whatever works for its holder: tasks of one process are different owners, and each
-    would wait for the other.
+    Pass this object to code that works on behalf of the holder. Tasks of one process are separate
+    owners, so a task that locked the same name again would wait for the holder.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Lock:
         guards_all: bool = False,
     ) -> None:
         self.names = rules.check_names(names)
-        """In the order in which they are taken."""
+        """The lock's names, in the order of acquisition."""
         self.guards_all = guards_all
         self.coordinator = coordinator
         self.ttl_ms = int(ttl * 1000)
@@ -95,7 +95,7 @@ class Lock:
         self._held: dict[str, Attempt] = {}
         self._lost: tuple[str, str] | None = None
         self._owner: object = None
-        """The task, or the thread, whose block it is; None outside of the block."""
+        """The task or thread that entered the block; None outside the block."""
         self._process = 0
         self._token: Token[tuple[Lock, ...]] | None = None
 
@@ -105,48 +105,75 @@ class Lock:
 
     @property
     def held(self) -> Sequence[HeldLock]:
-        """The names with their tickets; raises `LockLost` if they are known to be another's."""
+        """The names with their tickets.
+
+        Raises:
+            LockLost: The lock is not held, or is known to be lost.
+        """
         if self._lost is not None:
             raise LockLost(*self._lost)
         if self._held and self._process != fork.number:
-            raise LockLost(self.names[0], "it was taken before a fork, and is the parent's")
+            raise LockLost(
+                self.names[0], "it was acquired before a fork, and belongs to the parent process"
+            )
         if not self._held:
             raise LockLost(self.names[0], "its block has ended, or has not begun")
-        held = [HeldLock(name, each.transaction) for name, each in self._held.items()]
-        for each in held:
-            # Resources may forget later tokens then, and would take this one for the latest.
-            if now_ms() - each.token > self._keeps_ms * 3 // 4:
-                raise self.lose(each.name, "it was not renewed for so long that it is forgotten")
+        held = [HeldLock(name, entry.transaction) for name, entry in self._held.items()]
+        for entry in held:
+            # After the retention period, resources may purge later tokens and accept this one.
+            if now_ms() - entry.token > self._keeps_ms * 3 // 4:
+                raise self.lose(entry.name, "it was not renewed for so long that it is forgotten")
         return held
 
     @property
     def tokens(self) -> Mapping[str, int]:
-        """The token of each name, which is greater than that of every former holder."""
-        return MappingProxyType({each.name: each.token for each in self.held})
+        """The fencing token of each name, which is greater than that of every previous holder.
+
+        Raises:
+            LockLost: The lock is not held, or is known to be lost.
+        """
+        return MappingProxyType({lock.name: lock.token for lock in self.held})
 
     @property
     def token(self) -> int:
-        """That of the only name, for resources of your own: let them refuse a smaller one.
+        """The fencing token of a lock with one name. Have your resources reject smaller tokens.
 
-        Raises `ConfigurationError` if there are several names, since each has its own.
+        Raises:
+            ConfigurationError: The lock has several names. Use `tokens`.
+            LockLost: The lock is not held, or is known to be lost.
         """
         if len(self.names) > 1:
             raise ConfigurationError("a lock of several names has a token for each: use `tokens`")
         return self.held[0].token
 
     def lose(self, name: str, reason: str) -> LockLost:
-        """It is known to be another's: from now on it is refused. Returns what to raise."""
+        """Mark the lock as lost, so that later use fails.
+
+        Args:
+            name: The name that was lost.
+            reason: The cause, for the error message.
+
+        Returns:
+            The exception to raise, which describes the first recorded loss.
+        """
         self._lost = self._lost or (name, reason)
         return LockLost(*self._lost)
 
     @property
     def log_id(self) -> LogId:
-        """The log that has drawn its tokens."""
+        """The id of the log that issued the lock's tokens."""
         assert self._engine is not None
         return self._engine.identity.id
 
     def is_for(self, engine: Engine) -> bool:
-        """Whether it was taken through the coordinator that has this engine."""
+        """Check which coordinator the lock belongs to.
+
+        Args:
+            engine: The engine of a coordinator.
+
+        Returns:
+            True if the lock was acquired through that coordinator.
+        """
         return self._engine is engine
 
     # On the event loop of the coordinator.
@@ -155,23 +182,23 @@ class Lock:
         engine = self._engine = self.coordinator.engine()
         self._keeps_ms = int(engine.settings.key_retention * 1000)
         self._lost, self._process = None, fork.number
-        until = engine.loop.time() + self._wait
+        deadline = engine.loop.time() + self._wait
         try:
             for name in self.names:
-                wanted = taking.Taking(engine, name, engine.member, self.ttl_ms)
-                self._held[name] = await wanted.take(until)
+                acquisition = taking.Taking(engine, name, engine.member, self.ttl_ms)
+                self._held[name] = await acquisition.take(deadline)
         except BaseException:
             taking.in_background(self._give_back())
             raise
 
     async def _renew(self) -> None:
         engine = self.coordinator.engine()
-        for each in self.held:
-            held = self._held[each.name]
-            renewed = await taking.renew(engine, each.name, held, self.ttl_ms)
+        for lock in self.held:
+            held = self._held[lock.name]
+            renewed = await taking.renew(engine, lock.name, held, self.ttl_ms)
             if renewed is None:
-                raise self.lose(each.name, "it was taken over before it was renewed")
-            self._held[each.name] = renewed
+                raise self.lose(lock.name, "it was taken over before it was renewed")
+            self._held[lock.name] = renewed
 
     async def _give_back(self) -> None:
         engine, held, self._held = self._engine, self._held, {}
@@ -182,7 +209,7 @@ class Lock:
             name: taking.in_background(taking.release(engine, name, attempt))
             for name, attempt in held.items()
         }
-        # After the ttl a takeover is likely, and the caller must hear of it even from a slow log.
+        # After the ttl a takeover is likely, and the caller must learn of it even from a slow log.
         has_expired = not all(rules.seconds_left(attempt, now_ms()) for attempt in held.values())
         await asyncio.wait(releases.values(), timeout=None if has_expired else RELEASE_WAIT_SECONDS)
         # A later result is ignored: by then this object may be in use for another block.
@@ -190,21 +217,26 @@ class Lock:
             if release.done() and not release.result():
                 self.lose(name, "it was taken over before its block ended")
 
-    # Around the block.
+    # Entering and leaving the block.
 
     def _begin(self, owner: object) -> None:
         self.coordinator.refuse_lock()
         if self._owner is not None and self._process == fork.number:
-            raise TransactionError(f"{self!r} has a block already: call lock() for each block")
-        mine = [
-            each
-            for each in held_here()
-            if (each.coordinator, each._owner) == (self.coordinator, owner)
+            raise TransactionError(
+                f"{self!r} is already in use by a block: call lock() for each block"
+            )
+        own_locks = [
+            lock
+            for lock in held_here()
+            if (lock.coordinator, lock._owner) == (self.coordinator, owner)
         ]
-        if again := {name for each in mine for name in each.names}.intersection(self.names):
+        if duplicates := {name for lock in own_locks for name in lock.names}.intersection(
+            self.names
+        ):
             raise ProtocolError(
-                f"lock {min(again)!r} is held by this very block, which would wait for itself: "
-                "hand the lock object on instead"
+                f"lock {min(duplicates)!r} is already held by an enclosing block, which "
+                "would wait for "
+                "itself: pass the lock object on instead"
             )
         self._owner, self._process = owner, fork.number
 
@@ -212,7 +244,7 @@ class Lock:
         self._token = _held_here.set((*_held_here.get(), self))
 
     def _leave(self) -> bool:
-        """The block ends. False in a forked child, which has nothing to give back."""
+        """Leave the block. Return False in a forked child, which has nothing to release."""
         token, self._token, self._owner = self._token, None, None
         if token is not None:
             with suppress(ValueError):  # a framework may leave the block in another context
@@ -220,19 +252,23 @@ class Lock:
         return self._process == fork.number
 
     def _tell(self, error: BaseException | None) -> None:
-        """Raise that it was lost, unless there is something else to say.
+        """Raise `LockLost` if the lock was lost and the block raised nothing itself.
 
-        Where all that was done under it has compared the token, nobody needs to know.
+        With `guards_all` every write has checked the token, so the loss need not be reported.
         """
         if self._lost is not None and error is None and not self.guards_all:
             raise LockLost(*self._lost)
 
 
 class AsyncLock(Lock):
-    """See `Coordinator.lock`."""
+    """A lock for use with `async with`; see `Coordinator.lock`."""
 
     async def renew(self) -> None:
-        """Hold it for another `ttl` seconds from now on. Raises `LockLost`."""
+        """Extend the lock to `ttl` seconds from now.
+
+        Raises:
+            LockLost: The lock is no longer held.
+        """
         await self._renew()
 
     async def __aenter__(self) -> AsyncLock:
@@ -247,7 +283,7 @@ class AsyncLock(Lock):
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -257,10 +293,14 @@ class AsyncLock(Lock):
 
 
 class BlockingLock(Lock):
-    """The same for a thread without an event loop; see `BlockingCoordinator.lock`."""
+    """A lock for threads without an event loop; see `BlockingCoordinator.lock`."""
 
     def renew(self) -> None:
-        """Hold it for another `ttl` seconds from now on. Raises `LockLost`."""
+        """Extend the lock to `ttl` seconds from now.
+
+        Raises:
+            LockLost: The lock is no longer held.
+        """
         self.coordinator.blocking.run(self._renew())
 
     def __enter__(self) -> BlockingLock:
@@ -275,24 +315,27 @@ class BlockingLock(Lock):
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
         if self._leave():
-            with suppress(TransactionError):  # it is closed: then nobody holds anything through it
+            with suppress(TransactionError):  # a closed coordinator holds no locks
                 self.coordinator.blocking.run(self._give_back())
             self._tell(error)
 
 
 def held_here() -> Sequence[Lock]:
-    """The locks in whose blocks the calling task or thread works, the outermost first."""
+    """Return the locks whose blocks enclose the calling task or thread, outermost first."""
     return [lock for lock in _held_here.get() if lock._held and lock._process == fork.number]
 
 
-def check_seconds(what: str, given: float, most: float, least: float = 0.001) -> float:
-    """So many seconds; `ConfigurationError` for what is none, or out of bounds."""
-    if type(given) not in (int, float) or not least <= given <= most:
-        bounds = f"{least:g} to {most:g}" if most < float("inf") else f"{least:g} or more"
-        raise ConfigurationError(f"{what} is {given!r}: give seconds, {bounds}")
-    return given
+def check_seconds(name: str, value: float, maximum: float, least: float = 0.001) -> float:
+    """Return `value` if it is a number of seconds within the bounds.
+
+    Raises `ConfigurationError` otherwise, with `name` in the message.
+    """
+    if type(value) not in (int, float) or not least <= value <= maximum:
+        bounds = f"{least:g} to {maximum:g}" if maximum < float("inf") else f"{least:g} or more"
+        raise ConfigurationError(f"{name} is {value!r}: give seconds, {bounds}")
+    return value

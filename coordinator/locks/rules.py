@@ -1,8 +1,8 @@
-"""What a lock is in the log, and when somebody else may have it: pure.
+"""Rules for lock names, fencing tokens and expiry. No I/O.
 
-A lock is a name under a key of its own, changed by compare-and-set. The name has the *ticket* of
-its holder, an id that is later than the former one's whatever the clocks say, and for how long it
-is the holder's, counted from the time in the ticket. No time at all stands for a free lock.
+A lock is a key in the log that is changed by compare-and-set. Its value has the holder's *ticket*
+and a timeout. The ticket is an id that is later than the previous holder's, regardless of the
+clocks. The timeout is counted from the ticket's timestamp; zero means that the lock is free.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from syncpoint.coordinator.model import (
 NAME_BYTES_MAX = 512
 _CONTROL = re.compile("[\0-\x1f\x7f]")
 _RANDOM = slice(19, None)
-"""Behind the time and the version in an id's text."""
+"""The random part of an id's text, after its timestamp and version."""
 
 
 def check_names(names: Sequence[object]) -> tuple[str, ...]:
-    """The names as everybody sorts them; `ConfigurationError` for a wrong one."""
+    """Validate lock names, and return them in acquisition order. Raises `ConfigurationError`."""
     if not names:
-        raise ConfigurationError("a lock has a name: write for instance lock('stock/17')")
-    return tuple(sorted({check_name(each) for each in names}))
+        raise ConfigurationError("a lock needs a name: write for instance lock('stock/17')")
+    return tuple(sorted({check_name(name) for name in names}))
 
 
 def check_name(name: object) -> str:
-    """The name in the one form in which it is compared."""
+    """Validate a lock name, and return its NFC form. Raises `ConfigurationError`."""
     if not isinstance(name, str):
         raise ConfigurationError(
             f"a lock's name is text, not {type(name).__name__} ({name!r:.80}): convert it, for "
@@ -43,14 +43,16 @@ def check_name(name: object) -> str:
         )
     if name != name.strip() or _CONTROL.search(name):
         raise ConfigurationError(
-            f"a lock's name is one line without blanks around it, and {name!r:.80} would be "
-            "another lock than it seems: use .strip()"
+            f"a lock's name must be one line without surrounding whitespace, and {name!r:.80} "
+            "would be a different lock than it appears to be: use .strip()"
         )
     composed = unicodedata.normalize("NFC", name)
     try:
         size = len(composed.encode())
     except UnicodeEncodeError as error:
-        raise ConfigurationError(f"the lock's name {name!r:.80} is no text: {error}") from None
+        raise ConfigurationError(
+            f"the lock's name {name!r:.80} is not valid Unicode: {error}"
+        ) from None
     if not 1 <= size <= NAME_BYTES_MAX:
         raise ConfigurationError(
             f"a lock's name has 1 to {NAME_BYTES_MAX} bytes, this one {size}: {name!r:.80}"
@@ -58,29 +60,29 @@ def check_name(name: object) -> str:
     return composed
 
 
-def ticket_after(drawn: TransactionId, former: TransactionId | None) -> TransactionId:
-    """`drawn`, or where that is not later than `former` the same with the next millisecond."""
-    if former is None or id_time_ms(drawn) > id_time_ms(former):
-        return drawn
-    return TransactionId(id_floor(id_time_ms(former) + 1)[: _RANDOM.start] + drawn[_RANDOM])
+def ticket_after(new_id: TransactionId, previous: TransactionId | None) -> TransactionId:
+    """Return `new_id`, with its timestamp raised if necessary to be later than `previous`."""
+    if previous is None or id_time_ms(new_id) > id_time_ms(previous):
+        return new_id
+    return TransactionId(id_floor(id_time_ms(previous) + 1)[: _RANDOM.start] + new_id[_RANDOM])
 
 
 def seconds_left(held: Attempt, clock_ms: int) -> float:
-    """How long it is still its holder's, by the clock that the holder itself has told last."""
-    left = id_time_ms(held.transaction) + held.timeout_ms - clock_ms
-    return min(max(left, 0), held.timeout_ms) / 1000
+    """Return the time until a lock expires, given the holder's own clock `clock_ms`."""
+    remaining_ms = id_time_ms(held.transaction) + held.timeout_ms - clock_ms
+    return min(max(remaining_ms, 0), held.timeout_ms) / 1000
 
 
-def renewed(held: Attempt, drawn: TransactionId, ttl_ms: int, keeps_ms: int) -> Attempt:
-    """The same for `ttl_ms` from now on, when `drawn` was drawn.
+def renewed(held: Attempt, new_id: TransactionId, ttl_ms: int, retention_ms: int) -> Attempt:
+    """Return the lock's record extended to `ttl_ms` after the timestamp of `new_id`.
 
-    The ticket stays, and with it the token, until it is so old that the log may forget it soon:
-    names are kept for `keeps_ms`. If the clock is behind the ticket, the time grows by a
-    millisecond, so that waiters see the renewal.
+    The ticket, and so the token, is kept until its age is a quarter of `retention_ms`, after which
+    the log may purge the lock. If the clock is behind the ticket, the timeout grows by a
+    millisecond so that waiters see the renewal.
     """
-    age_ms = id_time_ms(drawn) - id_time_ms(held.transaction)
-    if age_ms > keeps_ms // 4:
-        return Attempt(ticket_after(drawn, held.transaction), ttl_ms, held.member)
+    age_ms = id_time_ms(new_id) - id_time_ms(held.transaction)
+    if age_ms > retention_ms // 4:
+        return Attempt(ticket_after(new_id, held.transaction), ttl_ms, held.member)
     timeout_ms = max(age_ms, 0) + ttl_ms
     if timeout_ms < held.timeout_ms or (age_ms < 0 and timeout_ms == held.timeout_ms):
         timeout_ms = held.timeout_ms + 1
@@ -88,10 +90,10 @@ def renewed(held: Attempt, drawn: TransactionId, ttl_ms: int, keeps_ms: int) -> 
 
 
 def run_of(holder: MemberId) -> RunId | None:
-    """The run of the saga that holds a lock; None where a process does."""
+    """Return the saga run that a holder id denotes, or None if the holder is a process."""
     return RunId(holder) if "-" in holder else None
 
 
 def holder_of(run: RunId) -> MemberId:
-    """What stands for the run of a saga in the place of a member."""
+    """Return the holder id of a saga run, which takes the place of a member id."""
     return MemberId(run)

@@ -1,7 +1,7 @@
-"""Takes locks out of the log and gives them back: for processes, and for the runs of sagas.
+"""Acquisition, renewal and release of locks in the log, for processes and for saga runs.
 
-A lock is taken over when its ttl has ended or its holder has certainly ended, never for silence
-alone. Resources and decisions reject the work of a former holder by its token.
+A lock is taken over when its ttl has expired or its holder has certainly ended, never for silence
+alone. Resources and commits reject the work of a previous holder by its fencing token.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _observed: WeakKeyDictionary[Engine, dict[str, tuple[Attempt, float]]] = WeakKey
 
 
 class Taking:
-    """One lock that is wanted: `name`, for `ttl_ms`, by a member or by the run of a saga."""
+    """The acquisition of lock `name` for `ttl_ms`, by a member or a saga run."""
 
     def __init__(self, engine: Engine, name: str, holder: MemberId, ttl_ms: int) -> None:
         self._engine = engine
@@ -55,98 +55,100 @@ class Taking:
         self._ttl_ms = ttl_ms
         self._seen: Attempt | None = None
         self.is_new = False
-        """It was taken here, and not found."""
+        """True if the lock was newly acquired, and not already held by the same saga run."""
         self._free_at = 0.0
-        """When its holder's time is over that was seen last, by the loop's clock."""
+        """The time at which the last observed holder's ttl expires, on the event loop's clock."""
 
-    async def take(self, until: float) -> Attempt:
-        """What stands in the log then; asks again until it is `until` by the loop's clock.
+    async def take(self, deadline: float) -> Attempt:
+        """Poll until the lock is acquired, and return its record in the log.
 
-        Raises `LockNotTaken`, and `LogUnavailable`, after which it is not taken either.
+        Raises:
+            LockNotTaken: The lock was still held at `deadline`, a time on the event loop's clock.
+            LogUnavailable: The log did not respond. The lock is not held.
         """
         engine = self._engine
         engine.awaited_locks[self] = self._name, engine.loop.time()
         try:
-            return await self._take(until)
+            return await self._take(deadline)
         finally:
             del engine.awaited_locks[self]
 
-    async def _take(self, until: float) -> Attempt:
-        engine, pause = self._engine, POLL_SECONDS_FIRST
+    async def _take(self, deadline: float) -> Attempt:
+        engine, backoff = self._engine, POLL_SECONDS_FIRST
         is_run = rules.run_of(self._holder) is not None
         if not is_run:
             await engine.members.register_holder(engine.settings.key_retention)
         state = await engine.log.read_key(self._claim)
         while True:
-            former = state.attempt
+            current = state.attempt
             if (
                 is_run
-                and former
-                and former.member == self._holder
-                and not self._is_released(former)
+                and current
+                and current.member == self._holder
+                and not self._is_released(current)
             ):
-                return former  # whoever goes on with the saga finds what it has
-            if former is None or await self._is_free(former):
-                if engine.is_heartbeat_failing and engine.loop.time() < until:
+                return current  # a resumed saga keeps the lock that it already holds
+            if current is None or await self._is_free(current):
+                if engine.is_heartbeat_failing and engine.loop.time() < deadline:
                     # The log has just responded, so the next heartbeat will probably succeed.
-                    await asyncio.sleep(min(POLL_SECONDS_MOST, until - engine.loop.time()))
+                    await asyncio.sleep(min(POLL_SECONDS_MOST, deadline - engine.loop.time()))
                     state = await engine.log.read_key(self._claim)
                     continue
-                state, mine = await self._name_ours(former)
-                if state.attempt == mine:
+                state, own = await self._name_ours(current)
+                if state.attempt == own:
                     self.is_new = True
-                    return mine
+                    return own
                 continue
-            left = until - engine.loop.time()
-            if left <= 0:
-                raise await self._refusal(former)
-            await asyncio.sleep(min(random.uniform(pause / 2, pause), left))
-            pause = min(pause * 2, POLL_SECONDS_MOST)
+            remaining = deadline - engine.loop.time()
+            if remaining <= 0:
+                raise await self._refusal(current)
+            await asyncio.sleep(min(random.uniform(backoff / 2, backoff), remaining))
+            backoff = min(backoff * 2, POLL_SECONDS_MOST)
             state = await engine.log.read_key(self._claim)
 
-    async def _name_ours(self, former: Attempt | None) -> tuple[KeyState, Attempt]:
+    async def _name_ours(self, current: Attempt | None) -> tuple[KeyState, Attempt]:
         engine = self._engine
         ticket = engine.draw()
-        expected = None if former is None else former.transaction
-        if former is None:
-            # Its name may have been forgotten, with tickets below the horizon of then.
+        expected = None if current is None else current.transaction
+        if current is None:
+            # The lock may have been purged, with tickets up to the horizon at that time.
             horizon = (await engine.log.read(ticket)).horizon
             horizon = max(horizon, id_floor(engine.identity.former_horizon_ms))
             ticket = rules.ticket_after(ticket, horizon)
-        mine = Attempt(rules.ticket_after(ticket, expected), self._ttl_ms, self._holder)
-        naming = asyncio.ensure_future(engine.log.name_attempt(self._claim, mine, expected))
+        own = Attempt(rules.ticket_after(ticket, expected), self._ttl_ms, self._holder)
+        write = asyncio.ensure_future(engine.log.name_attempt(self._claim, own, expected))
         try:
-            return await asyncio.shield(naming), mine
+            return await asyncio.shield(write), own
         except BaseException:
-            in_background(self._undo(naming, mine))
+            in_background(self._undo(write, own))
             raise
 
-    async def _undo(self, naming: asyncio.Future[KeyState], mine: Attempt) -> None:
-        """It may have been taken for a caller that has gone, or was told that it was not."""
-        await asyncio.wait({naming})
-        if naming.cancelled() or naming.exception() or naming.result().attempt == mine:
-            await release(self._engine, self._name, mine)
+    async def _undo(self, write: asyncio.Future[KeyState], own: Attempt) -> None:
+        """Release a lock that may have been acquired for a caller that was cancelled or failed."""
+        await asyncio.wait({write})
+        if write.cancelled() or write.exception() or write.result().attempt == own:
+            await release(self._engine, self._name, own)
 
-    def _is_released(self, former: Attempt) -> bool:
+    def _is_released(self, current: Attempt) -> bool:
         """Return True if the lock was released, or if this process is still releasing it."""
-        return not former.timeout_ms or (self._name, former.transaction) in self._engine.releasing
+        return not current.timeout_ms or (self._name, current.transaction) in self._engine.releasing
 
-    async def _is_free(self, former: Attempt) -> bool:
-        if self._is_released(former):
+    async def _is_free(self, current: Attempt) -> bool:
+        if self._is_released(current):
             return True
-        run = rules.run_of(former.member)
+        run = rules.run_of(current.member)
         if run is not None:
             return not await goes_on(self._engine.log, run)
-        beat = await self._engine.members.find_holder(former.member)
-        if beat is None:
+        heartbeat = await self._engine.members.find_holder(current.member)
+        if heartbeat is None:
             return True
         now = self._engine.loop.time()
-        if former != self._seen:
-            self._seen = former
-            clock_ms = beat.clock_ms
-            if not beat.count:  # estimated from other clocks, and this machine's may be ahead
+        if current != self._seen:
+            self._seen = current
+            clock_ms = heartbeat.clock_ms
+            if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
                 clock_ms = min(clock_ms, self._engine.clock.now_ms())
-            self._free_at = self._observe(former, now + rules.seconds_left(former, clock_ms))
+            self._free_at = self._observe(current, now + rules.seconds_left(current, clock_ms))
         return now >= self._free_at
 
     def _observe(self, held: Attempt, expires: float) -> float:
@@ -171,40 +173,40 @@ class Taking:
 
 
 async def shown(engine: Engine, held: Attempt) -> str:
-    """The holder of a lock, as people know it."""
+    """Describe the holder of a lock for an error message."""
     run = rules.run_of(held.member)
     if run is not None:
         return f"saga run {run}"
-    beat = await engine.members.find_holder(held.member)
-    if beat is None:
+    heartbeat = await engine.members.find_holder(held.member)
+    if heartbeat is None:
         return f"member {held.member}, which has ended"
-    here = ", this one," if held.member == engine.member else ""
-    return f"process {beat.process}{here} of {beat.host}"
+    suffix = ", this one," if held.member == engine.member else ""
+    return f"process {heartbeat.process}{suffix} of {heartbeat.host}"
 
 
 async def goes_on(log: Log, run: RunId) -> bool:
-    """Whether a saga has not ended; one that waits for a person goes on too."""
+    """Return whether a saga run is unfinished, which includes waiting for an operator."""
     if not isinstance(log, Journal):
         return False
     number = int.from_bytes(pack_transaction(TransactionId(run)), "big") - 1
     before = RunId(unpack_transaction(number.to_bytes(16, "big")))
     page = await log.sagas(before, 1)
-    return any(each.start.run == run for each in page.runs)
+    return any(saga.start.run == run for saga in page.runs)
 
 
 async def renew(engine: Engine, name: str, held: Attempt, ttl_ms: int) -> Attempt | None:
-    """What stands from now on for `ttl_ms`; None if somebody else has it, or nobody."""
-    keeps_ms = int(engine.settings.key_retention * 1000)
+    """Extend a lock to `ttl_ms` from now. Return its new record, or None if it was lost."""
+    retention_ms = int(engine.settings.key_retention * 1000)
     await engine.members.register_holder(engine.settings.key_retention)
-    wanted = rules.renewed(held, engine.draw(), ttl_ms, keeps_ms)
-    state = await engine.log.name_attempt(Claim(LOCKS, name), wanted, held.transaction)
-    return wanted if state.attempt == wanted else None
+    renewal = rules.renewed(held, engine.draw(), ttl_ms, retention_ms)
+    state = await engine.log.name_attempt(Claim(LOCKS, name), renewal, held.transaction)
+    return renewal if state.attempt == renewal else None
 
 
 async def give_back(log: Log, name: str, held: Attempt) -> bool:
     """Try once to free a lock; return False if it has another holder. Raises `LogUnavailable`."""
-    drawn = TransactionId(str(uuid7()))  # the engine refuses to generate ids while it closes
-    free = Attempt(rules.ticket_after(drawn, held.transaction), 0, held.member)
+    new_id = TransactionId(str(uuid7()))  # the engine refuses to generate ids while it closes
+    free = Attempt(rules.ticket_after(new_id, held.transaction), 0, held.member)
     state = await log.name_attempt(Claim(LOCKS, name), free, held.transaction)
     return state.attempt == free
 
@@ -250,9 +252,9 @@ def _log_failed_release(name: str, error: TransactionError, failures: int) -> No
     log_event(logger, retry_level(failures), "not-given-back", message, name, error, **fields)
 
 
-def in_background(work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-    """Do it whether or not anybody waits for it."""
-    task = asyncio.get_running_loop().create_task(work)
+def in_background(coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    """Start a task and keep a reference to it, so that it completes even if it is not awaited."""
+    task = asyncio.get_running_loop().create_task(coroutine)
     _background.add(task)
     task.add_done_callback(_background.discard)
     return task

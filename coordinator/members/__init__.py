@@ -1,3 +1,3 @@
-"""Who is alive, and what it is working on: the port and its implementations."""
+"""Membership: which coordinator processes are alive, and which transactions they drive."""
 
 from __future__ import annotations

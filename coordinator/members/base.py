@@ -1,7 +1,10 @@
-"""PORT: who is alive, and what it is working on.
+"""The membership interface: which processes are alive, and which transactions they drive.
 
-Membership saves duplicate work and makes recovery quick. It never decides anything: whoever acts on
-it proposes to the log and obeys what stands, so a wrong answer here costs time only.
+Membership avoids duplicate work and speeds up recovery, but never decides an outcome. A process
+that acts on it proposes to the log and follows the recorded decision, so wrong membership
+information only costs time.
+
+The field names of the structs here are stored in heartbeats and must not change.
 """
 
 from __future__ import annotations
@@ -19,21 +22,22 @@ NAME = re.compile(r"[0-9a-f]{16}")
 
 
 class InFlight(msgspec.Struct, frozen=True):
-    """A transaction that its member still drives, older than a second when it is published."""
+    """A transaction that a member is still driving. It is published once it is a second old."""
 
     transaction: TransactionId
     seconds_left: float
     phase: str
     branches: tuple[str, ...] = ()
     locks: tuple[str, ...] = ()
-    """The names under which it commits."""
+    """The names of the locks under which it commits."""
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """What a member has counted so far; all of it only grows.
+    """A member's cumulative counters, which never decrease.
 
-    Transactions that it began, by their outcome, and how many took how long until every branch had
-    ended, by the bounds of `coordinator.engine.measures`; and those that its sweep has ended.
+    `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
+    `took` is a histogram of their times until all branches completed, with the buckets of
+    `coordinator.engine.stats`. `recovered` counts the transactions that its sweep completed.
     """
 
     committed: int = 0
@@ -44,11 +48,10 @@ class Tally(msgspec.Struct, frozen=True):
 
 
 class DrainOrder(msgspec.Struct, frozen=True):
-    """What a person asks of a member: to begin nothing more, or to begin again.
+    """An operator's order for a member to drain, or to accept transactions again.
 
-    `number` is one above that of the order which the member obeyed when this one was given, so that
-    no clock matters: of two that are given at once one is obeyed, and who gave the other one sees
-    it.
+    `number` is one more than that of the order in effect when this one was given, so no clock is
+    involved. Of two concurrent orders one takes effect, and the sender of the other can see that.
     """
 
     number: int = 0
@@ -59,12 +62,18 @@ class DrainOrder(msgspec.Struct, frozen=True):
 
 
 class Beat(msgspec.Struct, frozen=True):
-    """What a member says of itself: its wall clock, a counter that grows, what it drives.
+    """The status that a member publishes periodically.
 
-    `sweeps` names the participants whose branches it looks for and ends, round after round. It
-    `obeys` an order, and gives `orders` to others: see `coordinator.engine.engine`. The rest is
-    for people only: `working` is how many of the transactions that it began have not ended, the
-    youngest too.
+    Attributes:
+        clock_ms: The member's wall clock.
+        count: A sequence number that increases with each heartbeat.
+        in_flight: The transactions that it is driving.
+        sweeps: The participants whose in-doubt branches its recovery sweep resolves.
+        tally: Its cumulative counters.
+        obeys: The drain order in effect for it; see `coordinator.engine.engine`.
+        orders: The drain orders that it sends to other members.
+        working: The number of its unfinished transactions of any age. For display only, like
+            `host`, `process` and `is_daemon`.
     """
 
     clock_ms: int
@@ -79,28 +88,28 @@ class Beat(msgspec.Struct, frozen=True):
     process: int = 0
     is_daemon: bool = False
     reads_notes: bool = False
-    """It knows `Notes`, as releases do from 0.2.0 on."""
+    """True if the member supports participant metadata (`Notes`), as releases from 0.2.0 do."""
     awaits: Mapping[str, float] = msgspec.field(default_factory=dict)
-    """The locks for which it waits, and how many seconds it has so far."""
+    """The locks that it is waiting for, with the seconds waited so far."""
     failure_detection_timeout: float = 1.0
     """The seconds of silence after which other members of a shared log may take over its work."""
 
 
 class Members(Protocol):
-    """Raises `LogUnavailable` when the store behind it does not answer."""
+    """The membership service. Methods raise `LogUnavailable` if its store does not respond."""
 
-    async def join(self, member: MemberId, beat: Beat) -> None:
-        """Become visible to the others as alive, until `leave` or the end of the process."""
+    async def join(self, member: MemberId, heartbeat: Beat) -> None:
+        """Become visible to the other members, until `leave` or the end of the process."""
 
-    async def beat(self, beat: Beat) -> None:
-        """Replace what the others read of this member."""
+    async def beat(self, heartbeat: Beat) -> None:
+        """Publish a new heartbeat for this member."""
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
-        """Every living member, this one too, with its last beat. A dead member is absent.
+        """Return the last heartbeat of every live member, including this one.
 
         Args:
             promptly: Count a member that has been silent since this one joined as alive, instead of
-                waiting for its whole `failure_detection_timeout`. For callers that ask again.
+                waiting for its whole `failure_detection_timeout`. For callers that poll.
         """
 
     async def register_holder(self, seconds: float) -> None:
@@ -114,22 +123,24 @@ class Members(Protocol):
         """
 
     def has_news(self) -> bool:
-        """Whether somebody may have come, died or given an order since `alive` was last asked.
+        """Return whether a member may have joined, died or sent an order since the last `alive`.
 
-        Costs next to nothing, however many members there are, and is asked four times a second.
+        This is called four times a second, and must be cheap for any number of members.
         """
 
     async def leave(self) -> None:
-        """Stop being a member. Harmless when not joined."""
+        """Leave the membership. Does nothing if this process has not joined."""
 
 
-def advance_clock(beat: Beat, seconds: float) -> Beat:
+def advance_clock(heartbeat: Beat, seconds: float) -> Beat:
     """Return a heartbeat whose clock is `seconds` later."""
-    return msgspec.structs.replace(beat, clock_ms=beat.clock_ms + int(max(seconds, 0) * 1000))
+    return msgspec.structs.replace(
+        heartbeat, clock_ms=heartbeat.clock_ms + int(max(seconds, 0) * 1000)
+    )
 
 
 def check_joins(member: MemberId, joined: MemberId | None) -> None:
-    """Raise `ProtocolError` if another one has `joined` in its place, or this is no id."""
+    """Raise `ProtocolError` if a member has `joined` already, or `member` is not a valid id."""
     if joined is not None:
         raise ProtocolError(f"member {joined} has joined already")
     if not NAME.fullmatch(member):

@@ -1,15 +1,14 @@
-"""Members of one machine: a file each, locked by its process for as long as it lives.
+"""Membership on one machine: each process holds a lock on its own file while it lives.
 
-The kernel frees the lock when the process dies, however it dies, so who is dead is seen at once and
-without a clock. A member's file appears under its name only when it is locked and holds a beat;
-names are random and never used again, so whoever finds the lock free may remove the file. Readers
-take the lock shared and for a moment, so that two of them do not take each other for the member.
+The kernel releases the lock however the process dies, so a death is detected immediately and
+without a clock. A member's file gets its name only once it is locked and holds a heartbeat. Names
+are random and never reused, so any process that finds the lock free may delete the file. Readers
+take the lock briefly and in shared mode, so that they do not mistake each other for the member.
 
-A beat is written in place, which keeps the locked file; a checksum shows a reader that it read in
-the middle of a write.
+A heartbeat is written in place, which keeps the locked file. A checksum reveals a torn read.
 
-Each member watches one other, the next by name, and removes its file when it has died. Everybody
-else sees that by the time at which the folder has changed. So many members cost as little as few.
+Each member watches only the next one by name, and deletes its file when it dies. All others notice
+that from the directory's mtime, so the cost does not grow with the number of members.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from syncpoint.coordinator.model import MemberId
 _JOINING = ".joining-"
 _READ_BYTES = 64 * 1024
 _TICK_NS = 50_000_000
-"""A folder that has changed so lately may change again and show the same time."""
+"""A directory that changed this recently may change again without a new mtime."""
 _ATTEMPTS_MAX = 16
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
@@ -48,10 +47,10 @@ _decoder = msgspec.msgpack.Decoder(Beat)
 
 
 class FileMembers:
-    """The port `Members` over a directory, which is created by the first member that joins.
+    """`Membership` in a directory, which the first member to join creates.
 
-    A copy that came into a child process by a fork raises `ConfigurationError`: it keeps no lock,
-    and the parent stays the only member.
+    In a forked child its methods raise `ConfigurationError`. The child keeps no lock, and the
+    parent remains the member.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -61,34 +60,34 @@ class FileMembers:
         self._forked = False
         self._last_seen: dict[MemberId, Beat] = {}
         self._changed_ns = 0
-        """When the folder had changed last before somebody looked around; 0: look again."""
+        """The directory's mtime at the last scan; 0 forces another scan."""
         _members.add(self)
 
     def __repr__(self) -> str:
-        return f"<FileMembers {self.directory} as {self._member or 'nobody'}>"
+        return f"<{type(self).__name__} {self.directory} as {self._member or 'nobody'}>"
 
-    async def join(self, member: MemberId, beat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Beat) -> None:
         self._check_not_forked()
         check_joins(member, self._member)
         with self._errors():
             self.directory.mkdir(mode=0o700, exist_ok=True)
-            self._descriptor = self._create(member, beat)
+            self._descriptor = self._create(member, heartbeat)
         self._member = member
 
-    async def beat(self, beat: Beat) -> None:
+    async def beat(self, heartbeat: Beat) -> None:
         self._check_not_forked()
         if self._member is None:
-            raise ProtocolError("a beat of a member that has not joined")
+            raise ProtocolError("cannot send a heartbeat for a member that has not joined")
         with self._errors():
             if os.fstat(self._descriptor).st_nlink == 0:
-                # Somebody cleaned the directory. Without a file we would count as dead.
+                # The file was deleted. Without it this member would count as dead.
                 self.directory.mkdir(mode=0o700, exist_ok=True)
-                former, self._descriptor = self._descriptor, self._create(self._member, beat)
-                os.close(former)
+                previous, self._descriptor = self._descriptor, self._create(self._member, heartbeat)
+                os.close(previous)
             else:
-                _write(self._descriptor, beat)
-            if beat.orders:
-                os.utime(self.directory)  # so that all look around, and hear them
+                _write(self._descriptor, heartbeat)
+            if heartbeat.orders:
+                os.utime(self.directory)  # makes all members rescan, and so receive the orders
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
         self._check_not_forked()
@@ -102,11 +101,11 @@ class FileMembers:
         path = self.directory / member
         with self._errors():
             written = _modified_at(path)
-            beat = self._probe(path) if NAME.fullmatch(member) else None
-            if beat is None or self._member is None or _modified_at(path) != written:
-                return beat
+            heartbeat = self._probe(path) if NAME.fullmatch(member) else None
+            if heartbeat is None or self._member is None or _modified_at(path) != written:
+                return heartbeat
             # Both times come from the file system, so this process's clock does not matter.
-            return advance_clock(beat, os.fstat(self._descriptor).st_mtime - written)
+            return advance_clock(heartbeat, os.fstat(self._descriptor).st_mtime - written)
 
     def has_news(self) -> bool:
         self._check_not_forked()
@@ -131,18 +130,18 @@ class FileMembers:
                 os.unlink(self.directory / member)
         os.close(descriptor)
 
-    def _create(self, member: MemberId, beat: Beat) -> int:
-        """A locked file with a beat in it, then its name.
+    def _create(self, member: MemberId, heartbeat: Beat) -> int:
+        """Create a locked file with a heartbeat, rename it to the member id, return its descriptor.
 
-        Until it is locked another member may take it for the rest of a dead one and remove it; then
-        it is made once more.
+        Until the file is locked, another member may mistake it for a dead one's and delete it. It
+        is then created again.
         """
         for _ in range(_ATTEMPTS_MAX):
             path = self.directory / f"{_JOINING}{secrets.token_hex(8)}"
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                _write(descriptor, beat)
+                _write(descriptor, heartbeat)
                 os.rename(path, self.directory / member)
             except (BlockingIOError, FileNotFoundError):
                 os.close(descriptor)
@@ -156,7 +155,7 @@ class FileMembers:
         raise LogUnavailable(f"no file can be kept in {self.directory}: something removes them")
 
     def _look_around(self) -> dict[MemberId, Beat]:
-        found: dict[MemberId, Beat] = {}
+        alive: dict[MemberId, Beat] = {}
         with self._errors():
             try:
                 changed_ns = os.stat(self.directory).st_mtime_ns
@@ -167,14 +166,14 @@ class FileMembers:
             for name in names:
                 if not NAME.fullmatch(name) and not name.startswith(_JOINING):
                     continue
-                beat = self._probe(self.directory / name)
-                if beat is not None and NAME.fullmatch(name):
-                    found[MemberId(name)] = beat
-        self._last_seen, self._changed_ns = found, changed_ns if is_settled else 0
-        return dict(found)
+                heartbeat = self._probe(self.directory / name)
+                if heartbeat is not None and NAME.fullmatch(name):
+                    alive[MemberId(name)] = heartbeat
+        self._last_seen, self._changed_ns = alive, changed_ns if is_settled else 0
+        return dict(alive)
 
     def _probe(self, path: Path) -> Beat | None:
-        """The beat of a living member; the file of a dead one is removed."""
+        """Return a live member's heartbeat. For a dead one, delete its file and return None."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -191,10 +190,11 @@ class FileMembers:
 
     def _read(self, descriptor: int, member: MemberId) -> Beat:
         for _ in range(_ATTEMPTS_MAX):
-            beat = _decode(_read_all(descriptor))
-            if beat is not None:
-                return beat
-        # It lives, which its lock shows. A clock of zero holds the horizon back and harms nothing.
+            heartbeat = _decode(_read_all(descriptor))
+            if heartbeat is not None:
+                return heartbeat
+        # Its lock shows that it is alive. A clock of zero only holds the horizon back, which is
+        # safe.
         return self._last_seen.get(member, Beat(clock_ms=0, count=0))
 
     def _check_not_forked(self) -> None:
@@ -217,7 +217,7 @@ class FileMembers:
             ) from error
 
     def _abandon(self) -> None:
-        """In a forked child: the copy of the descriptor would keep a dead parent alive."""
+        """Close the descriptor in a forked child, where it would make a dead parent look alive."""
         self._forked = True
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -231,8 +231,8 @@ def _modified_at(path: Path) -> float:
         return 0.0
 
 
-def _write(descriptor: int, beat: Beat) -> None:
-    payload = _encoder.encode(beat)
+def _write(descriptor: int, heartbeat: Beat) -> None:
+    payload = _encoder.encode(heartbeat)
     data = len(payload).to_bytes(4, "big") + zlib.crc32(payload).to_bytes(4, "big") + payload
     written = os.pwrite(descriptor, data, 0)
     while written < len(data):
@@ -242,14 +242,14 @@ def _write(descriptor: int, beat: Beat) -> None:
 def _read_all(descriptor: int) -> bytes:
     data = b""
     while True:
-        part = os.pread(descriptor, _READ_BYTES, len(data))
-        data += part
-        if len(part) < _READ_BYTES:
+        chunk = os.pread(descriptor, _READ_BYTES, len(data))
+        data += chunk
+        if len(chunk) < _READ_BYTES:
             return data
 
 
 def _decode(data: bytes) -> Beat | None:
-    """The beat, or None when a write was under way."""
+    """Decode a heartbeat file, or return None after a torn read."""
     payload = data[8 : 8 + int.from_bytes(data[:4], "big")]
     if len(data) < 8 or zlib.crc32(payload) != int.from_bytes(data[4:8], "big"):
         return None

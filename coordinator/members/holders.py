@@ -46,18 +46,18 @@ class HolderRegistry:
         return self._start + member.encode()
 
     async def register(
-        self, keys: KeyStore, member: MemberId, registration: Registration, now_ms: int
+        self, store: KeyStore, member: MemberId, registration: Registration, now_ms: int
     ) -> None:
         """Store a registration, and delete some that crashed processes have left behind."""
-        stored = await keys.get(Get(self._start, self._start[:-1] + b"0"))
+        stored = await store.get(Get(self._start, self._start[:-1] + b"0"))
         obsolete = [pair for pair in stored.pairs if _is_obsolete(pair, now_ms)]
         put = Put(self.key(member), msgspec.json.encode(registration))
         purges = (_delete(pair) for pair in obsolete[:MAX_PURGED] if pair.key != put.key)
-        await keys.perform(Conditional(then=(put, *purges)))
+        await store.perform(Conditional(then=(put, *purges)))
 
-    async def read(self, keys: KeyStore, member: MemberId) -> Registration | None:
+    async def read(self, store: KeyStore, member: MemberId) -> Registration | None:
         """Return a member's registration, or None if it has none."""
-        pairs = (await keys.get(Get(self.key(member)))).pairs
+        pairs = (await store.get(Get(self.key(member)))).pairs
         return msgspec.json.decode(pairs[0].value, type=Registration) if pairs else None
 
 

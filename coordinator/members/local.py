@@ -1,6 +1,6 @@
-"""Members that live in one process, beside a log in memory.
+"""Membership within one process, for an in-memory log.
 
-They share a table; nobody but the member itself can end its membership, as all die together.
+No failure detection is needed, because all members die together.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from syncpoint.coordinator.model import MemberId
 
 
 class LocalMembers:
-    """The port `Members` over a table that several coordinators of the process may share."""
+    """`Membership` in a dictionary that several coordinators of the process may share."""
 
     def __init__(self, table: dict[MemberId, Beat] | None = None) -> None:
         self._table = table if table is not None else {}
         self._member: MemberId | None = None
 
-    async def join(self, member: MemberId, beat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Beat) -> None:
         if self._member is not None:
             raise ProtocolError(f"member {self._member} has joined already")
         self._member = member
-        self._table[member] = beat
+        self._table[member] = heartbeat
 
-    async def beat(self, beat: Beat) -> None:
+    async def beat(self, heartbeat: Beat) -> None:
         if self._member is None:
-            raise ProtocolError("a beat of a member that has not joined")
-        self._table[self._member] = beat
+            raise ProtocolError("cannot send a heartbeat for a member that has not joined")
+        self._table[self._member] = heartbeat
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
         return dict(self._table)
@@ -40,7 +40,7 @@ class LocalMembers:
         return self._table.get(member)
 
     def has_news(self) -> bool:
-        return True  # to ask costs as little
+        return True  # calling `alive` is just as cheap
 
     async def leave(self) -> None:
         if self._member is not None:

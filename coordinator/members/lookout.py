@@ -1,4 +1,4 @@
-"""Waiting for the death of a member, which is a reason to sweep at once."""
+"""Waiting for a member to fail, which triggers an immediate recovery sweep."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ LOOKOUT_SECONDS = 0.25
 
 
 async def until_one_dies(
-    look: Callable[[], Awaitable[Collection[MemberId]]], alive: set[MemberId], seconds: float
+    list_alive: Callable[[], Awaitable[Collection[MemberId]]], alive: set[MemberId], seconds: float
 ) -> None:
-    """Return when a member that was `alive` is absent, or after so many seconds.
+    """Return when a member in `alive` disappears, or after `seconds`.
 
-    `look` tells who lives now. Who appears meanwhile is added to them.
+    `list_alive` returns the current members. New members are added to `alive`.
     """
     clock = asyncio.get_running_loop().time
-    until = clock() + seconds
+    deadline = clock() + seconds
     while True:
-        await asyncio.sleep(max(min(until - clock(), LOOKOUT_SECONDS), 0))
-        if clock() >= until:
+        await asyncio.sleep(max(min(deadline - clock(), LOOKOUT_SECONDS), 0))
+        if clock() >= deadline:
             return
         with suppress(LogUnavailable):
-            now = set(await look())
-            if alive - now:
+            current = set(await list_alive())
+            if alive - current:
                 return
-            alive |= now
+            alive |= current

@@ -1,12 +1,12 @@
-"""Members of a shared log: a key each, which its process writes again four times a second.
+"""Membership in a key-value store: each process rewrites its own key four times a second.
 
-Nothing here rests on a clock of another machine or on a lease. Everybody watches the keys by its
-own monotonic clock: a member whose key has not changed for its `failure_detection_timeout` is
-presumed dead, and its key is removed. A process that was only paused writes it again when it wakes
-up, and finds in the log what others have decided meanwhile. Its locks last: see `holders`.
+Nothing depends on another machine's clock or on a lease. Every process watches the keys with its
+own monotonic clock. A member whose key has not changed for its `failure_detection_timeout` is
+presumed dead, and its key is removed. A process that was only paused writes the key again when it
+resumes, and finds in the log what others have decided meanwhile. It keeps its locks: see `holders`.
 
-Time counts only while this process can write itself, and from the beginning when it can again. A
-store that elects a leader, or is full, is silent for everybody, which says nothing of the members.
+Silence is counted only while this process can write, and restarts from zero after a failed write. A
+store that is full or electing a leader silences all members, which says nothing about their health.
 """
 
 from __future__ import annotations
@@ -45,10 +45,11 @@ from syncpoint.coordinator.stores.operations import (
 )
 
 PULSE_SECONDS = 0.3
-"""Without a beat. With one every half second that makes four writes a second."""
+"""Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
 SILENT_SECONDS = 1.0
 """The default and minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. A member
-whose event loop is blocked can be presumed dead up to `PULSE_SECONDS` earlier."""
+whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earlier.
+"""
 ANSWER_SECONDS = 1.0
 JOIN_SECONDS = 5.0
 """After a deployment many processes start at once, and the store is slow."""
@@ -61,11 +62,11 @@ _decoder = msgspec.msgpack.Decoder(Beat)
 
 
 class _Sight(msgspec.Struct):
-    """A member's key as it was last seen, and for how long it has been so."""
+    """A member's key as last read, and the time for which it has been unchanged."""
 
     pair: Pair
     is_sure: bool
-    """It was seen to change, so that somebody was alive behind it."""
+    """True if the key was seen to change, which proves that its process was alive."""
     silent: float = 0.0
 
     @property
@@ -79,9 +80,9 @@ class _Sight(msgspec.Struct):
 
 
 class Lookout:
-    """Judges from look to look who is alive. Pure: it is told the time that has passed.
+    """Decides from successive reads of the member keys which members are alive.
 
-    `own` is the key of who looks, and certainly lives.
+    It does no I/O and reads no clock. `own` is the key of this process, which is known to be alive.
     """
 
     def __init__(self, own: bytes = b"") -> None:
@@ -89,61 +90,61 @@ class Lookout:
         self._sights: dict[bytes, _Sight] = {}
         self._has_looked = False
 
-    def look(self, pairs: Iterable[Pair], passed: float, *, is_latest: bool = False) -> None:
-        """Take in the current keys, after `passed` seconds that count as silence.
+    def look(self, pairs: Iterable[Pair], elapsed: float, *, is_latest: bool = False) -> None:
+        """Record the current keys, after `elapsed` seconds that count as silence.
 
-        `is_latest` says that no later response has overtaken this one. Then a lower revision is a
-        change too: heartbeats are not durable, and their revisions go back after a failover.
+        `is_latest` means that no later response has overtaken this one. A lower revision then
+        counts as a change too: heartbeats are not durable, and their revisions go back after a
+        failover.
         """
-        former, self._sights = self._sights, {}
+        previous, self._sights = self._sights, {}
         for pair in pairs:
-            sight = former.get(pair.key)
+            observed = previous.get(pair.key)
             if (
-                sight is None
-                or sight.pair.modified < pair.modified
-                or (is_latest and sight.pair.modified != pair.modified)
+                observed is None
+                or observed.pair.modified < pair.modified
+                or (is_latest and observed.pair.modified != pair.modified)
             ):
                 # A key that was not there before was written since.
-                sight = _Sight(pair, is_sure=self._has_looked or pair.key == self._own)
+                observed = _Sight(pair, is_sure=self._has_looked or pair.key == self._own)
             else:
-                sight.silent += passed
-            self._sights[pair.key] = sight
+                observed.silent += elapsed
+            self._sights[pair.key] = observed
         self._has_looked = True
 
     def begin_anew(self) -> None:
-        """Nobody has been silent so far: nobody could write."""
-        for each in self._sights.values():
-            each.silent = 0.0
+        """Reset the silence of all members, after a period in which writes failed."""
+        for observed in self._sights.values():
+            observed.silent = 0.0
 
     @property
     def living(self) -> list[Pair]:
-        return [each.pair for each in self._sights.values() if not each.is_dead]
+        return [observed.pair for observed in self._sights.values() if not observed.is_dead]
 
     @property
     def dead(self) -> list[Pair]:
-        return [each.pair for each in self._sights.values() if each.is_dead]
+        return [observed.pair for observed in self._sights.values() if observed.is_dead]
 
     @property
     def is_sure(self) -> bool:
-        """Nobody counts as living who may have been dead already at the first look."""
-        return all(each.is_sure or each.is_dead for each in self._sights.values())
+        """True once every member is either confirmed alive or presumed dead."""
+        return all(observed.is_sure or observed.is_dead for observed in self._sights.values())
 
     @property
     def confirmed(self) -> list[Pair]:
         """The keys that were seen to change, and whose heartbeats were therefore fresh."""
-        return [sight.pair for sight in self._sights.values() if sight.is_sure]
+        return [observed.pair for observed in self._sights.values() if observed.is_sure]
 
     @property
     def longest_timeout(self) -> float:
         """The longest silence that any member asks others to tolerate."""
-        return max((sight.timeout for sight in self._sights.values()), default=SILENT_SECONDS)
+        return max((observed.timeout for observed in self._sights.values()), default=SILENT_SECONDS)
 
 
 class SharedMembers:
-    """The port `Members` beneath the log's prefix, on the event loop on which it joined.
+    """`Membership` under the log's key prefix. Bound to the event loop on which it joined.
 
-    A copy that came into a child process by a fork raises `ConfigurationError`: the parent stays
-    the only member.
+    In a forked child its methods raise `ConfigurationError`; the parent remains the member.
     """
 
     def __init__(self, prefix: str, connect: Callable[[], KeyStore]) -> None:
@@ -156,11 +157,11 @@ class SharedMembers:
         self._beat = b""
         self._lookout = Lookout()
         self._told: set[bytes] = set()
-        """The keys of those who lived when somebody asked last."""
+        """The keys of the members that `alive` returned last."""
         self._written: float | None = None
-        """When this member was last heard; None if what it wrote then was lost."""
+        """The time of the last successful write; None if the last write failed."""
         self._due = 0.0
-        """When it has to be heard again; each beat is a sign of life too."""
+        """The time at which the next write is due. A heartbeat counts as one."""
         self._holders = HolderRegistry(prefix)
         self._registration_due: float | None = None
         """When to register as a holder again; None if this member has never taken a lock."""
@@ -173,50 +174,50 @@ class SharedMembers:
         self._pulse: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<SharedMembers {self._start.decode()} as {self._member or 'nobody'}>"
+        return f"<{type(self).__name__} {self._start.decode()} as {self._member or 'nobody'}>"
 
-    async def join(self, member: MemberId, beat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Beat) -> None:
         self._check_not_forked()
         check_joins(member, self._member)
-        keys = self._connect()
-        await keys.open()
+        store = self._connect()
+        await store.open()
         self._loop = asyncio.get_running_loop()
-        self._keys, self._member, self._lookout = keys, member, Lookout(self._key(member))
+        self._keys, self._member, self._lookout = store, member, Lookout(self._key(member))
         try:
-            self._beat = _encoder.encode(beat)
-            with suppress(LogFull):  # one that is full has to be looked at too
-                await self._write(keys, JOIN_SECONDS)
+            self._beat = _encoder.encode(heartbeat)
+            with suppress(LogFull):  # operators must be able to inspect a full store
+                await self._write(store, JOIN_SECONDS)
         except BaseException:
             self._keys = self._member = None
-            await keys.close()
+            await store.close()
             raise
         self._joined_at = self._loop.time()
         self._pulse = self._loop.create_task(self._keep_pulsing())
 
-    async def beat(self, beat: Beat) -> None:
+    async def beat(self, heartbeat: Beat) -> None:
         self._check_not_forked()
         if self._keys is None:
-            raise ProtocolError("a beat of a member that has not joined")
-        self._beat = _encoder.encode(beat)
+            raise ProtocolError("cannot send a heartbeat for a member that has not joined")
+        self._beat = _encoder.encode(heartbeat)
         await self._write(self._keys)
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
-        """As the port says; of who is seen here for the first time it waits for a sign of life."""
+        """Return the live members, after waiting for a sign of life from unconfirmed ones."""
         self._check_not_forked()
         if self._keys is not None:
             seconds = self._prompt_wait() if promptly else None
-            found = await self._watch(self._keys, self._lookout, seconds)
-            self._told = {self._key(member) for member in found}
-            return found
-        keys = self._connect()
-        await keys.open()
+            result = await self._watch(self._keys, self._lookout, seconds)
+            self._told = {self._key(member) for member in result}
+            return result
+        store = self._connect()
+        await store.open()
         try:
-            return await self._watch(keys, Lookout())
+            return await self._watch(store, Lookout())
         finally:
-            await keys.close()
+            await store.close()
 
     def _prompt_wait(self) -> float:
-        """Return what is left of the time after joining that the default timeout needs."""
+        """Return the remaining part of the wait after joining that the default timeout needs."""
         return max(self._joined_at + 2 * SILENT_SECONDS - asyncio.get_running_loop().time(), 0.0)
 
     async def register_holder(self, seconds: float) -> None:
@@ -239,33 +240,35 @@ class SharedMembers:
         self._check_not_forked()
         if self._keys is not None:
             return await self._find_holder(self._keys, self._lookout, member)
-        keys = self._connect()
-        await keys.open()
+        store = self._connect()
+        await store.open()
         try:
-            return await self._find_holder(keys, Lookout(), member)
+            return await self._find_holder(store, Lookout(), member)
         finally:
-            await keys.close()
+            await store.close()
 
-    async def _find_holder(self, keys: KeyStore, lookout: Lookout, member: MemberId) -> Beat | None:
-        registration = await self._holders.read(keys, member)
-        if registration is None:  # it has left, or is of release 0.2.0
-            seconds = self._prompt_wait() if lookout is self._lookout else None
-            return (await self._watch(keys, lookout, seconds)).get(member)
+    async def _find_holder(
+        self, store: KeyStore, detector: Lookout, member: MemberId
+    ) -> Beat | None:
+        registration = await self._holders.read(store, member)
+        if registration is None:  # it has left, or runs release 0.2.0
+            seconds = self._prompt_wait() if detector is self._lookout else None
+            return (await self._watch(store, detector, seconds)).get(member)
         if has_exited(registration.process):
             return None
         if self._key(member) not in self._last_heard:
-            alive = await self._watch(keys, lookout, seconds=SILENT_SECONDS)
+            alive = await self._watch(store, detector, seconds=SILENT_SECONDS)
             if self._key(member) not in self._last_heard:
                 # Its clock is unknown. The slowest one that is known errs in the holder's favour.
-                fresh = {self._name(pair) for pair in lookout.confirmed}
+                fresh = {self._name(pair) for pair in detector.confirmed}
                 clocks = [alive[name].clock_ms for name in fresh if name in alive]
                 clock_ms = min([int(time.time() * 1000), *filter(None, clocks)])
                 return Beat(clock_ms, 0, host=registration.host, process=registration.process.pid)
-        value, heard_at = self._last_heard[self._key(member)]
-        return advance_clock(_decoded(value), asyncio.get_running_loop().time() - heard_at)
+        value, received_at = self._last_heard[self._key(member)]
+        return advance_clock(_decoded(value), asyncio.get_running_loop().time() - received_at)
 
-    def _remember_heartbeats(self, lookout: Lookout, now: float) -> None:
-        for pair in lookout.confirmed:
+    def _remember_heartbeats(self, detector: Lookout, now: float) -> None:
+        for pair in detector.confirmed:
             known = self._last_heard.pop(pair.key, None)
             is_same = known is not None and known[0] == pair.value
             self._last_heard[pair.key] = known if known and is_same else (pair.value, now)
@@ -273,19 +276,20 @@ class SharedMembers:
             del self._last_heard[next(iter(self._last_heard))]
 
     def has_news(self) -> bool:
-        """As the latest pulse has shown; an order names the member that it is for."""
-        living, own = self._lookout.living, (self._member or "").encode()
-        return {pair.key for pair in living} != self._told or any(
-            own in pair.value for pair in living if not pair.key.endswith(own)
+        """Check the keys read with the last write. An order contains the id of its recipient."""
+        live, own = self._lookout.living, (self._member or "").encode()
+        return {pair.key for pair in live} != self._told or any(
+            own in pair.value for pair in live if not pair.key.endswith(own)
         )
 
     async def leave(self) -> None:
-        keys, self._keys = self._keys, None
+        store, self._keys = self._keys, None
         member, self._member = self._member, None
-        if keys is None or member is None or self._process != os.getpid():
+        if store is None or member is None or self._process != os.getpid():
             return
         if self._loop is None or self._loop.is_closed():
-            return  # the connections ended with it, and the others will notice
+            # the connections ended with the loop, and the other members will time this one out
+            return
         if self._pulse is not None:
             self._pulse.cancel()
             await asyncio.gather(self._pulse, return_exceptions=True)
@@ -294,63 +298,67 @@ class SharedMembers:
             if self._registration_due is not None:
                 self._registration_due = None
                 deletes.append(Delete(self._holders.key(member)))
-            step = Conditional(then=tuple(deletes))
-            await keys.perform(step, seconds=ANSWER_SECONDS)
+            txn = Conditional(then=tuple(deletes))
+            await store.perform(txn, seconds=ANSWER_SECONDS)
         finally:
-            await keys.close()
+            await store.close()
 
     async def _watch(
-        self, keys: KeyStore, lookout: Lookout, seconds: float | None = None
+        self, store: KeyStore, detector: Lookout, seconds: float | None = None
     ) -> dict[MemberId, Beat]:
         """Return the live members; wait up to `seconds` for new ones to prove that they live."""
         clock = asyncio.get_running_loop().time
-        began = looked = clock()
+        started = polled_at = clock()
         while True:
-            found = await keys.get(self._all, seconds=ANSWER_SECONDS)
+            result = await store.get(self._all, seconds=ANSWER_SECONDS)
             now = clock()
-            # Who is a member lets time pass with its pulses only.
-            lookout.look(found.pairs, 0.0 if lookout is self._lookout else now - looked)
-            looked = now
-            self._remember_heartbeats(lookout, now)
-            limit = 2 * lookout.longest_timeout if seconds is None else seconds
-            if lookout.is_sure or now - began >= limit:
-                return {self._name(pair): _decoded(pair.value) for pair in lookout.living}
+            # For a joined member, silence is counted only in `_write`.
+            detector.look(result.pairs, 0.0 if detector is self._lookout else now - polled_at)
+            polled_at = now
+            self._remember_heartbeats(detector, now)
+            limit = 2 * detector.longest_timeout if seconds is None else seconds
+            if detector.is_sure or now - started >= limit:
+                return {self._name(pair): _decoded(pair.value) for pair in detector.living}
             await asyncio.sleep(PULSE_SECONDS / 5)
 
     async def _keep_pulsing(self) -> None:
         clock = asyncio.get_running_loop().time
         while self._keys is not None:
-            async with self._writing:  # a beat on its way is a sign of life too
-                left = self._due - clock()
-            if left > 0:
-                await asyncio.sleep(left)
+            async with (
+                self._writing
+            ):  # wait for a heartbeat in progress, which makes this write unnecessary
+                remaining = self._due - clock()
+            if remaining > 0:
+                await asyncio.sleep(remaining)
                 continue
-            with suppress(TransactionError):  # whoever owns this member hears it from its beats
+            with suppress(
+                TransactionError
+            ):  # the engine learns of the failure from its own heartbeats
                 await self._write(self._keys)
 
-    async def _write(self, keys: KeyStore, seconds: float = ANSWER_SECONDS) -> None:
-        """Write the own key, remove those of the dead, and look at all, in one step."""
+    async def _write(self, store: KeyStore, seconds: float = ANSWER_SECONDS) -> None:
+        """Write this member's key, delete those of dead members and read all, atomically."""
         assert self._member is not None
         own = self._key(self._member)
         async with self._writing:
             self._due = asyncio.get_running_loop().time() + PULSE_SECONDS
             removed = (
                 Conditional((_is_unchanged(pair),), (Delete(pair.key),))
-                for pair in self._lookout.dead[: min(REMOVED_MOST, keys.limits.operations - 4)]
+                for pair in self._lookout.dead[: min(REMOVED_MOST, store.limits.operations - 4)]
                 if pair.key != own
             )
             written, self._written = self._written, None
             try:
-                step = Conditional(then=(Put(own, self._beat), *removed, self._all))
-                found = (await keys.perform(step, seconds=seconds)).answers[-1]
+                txn = Conditional(then=(Put(own, self._beat), *removed, self._all))
+                result = (await store.perform(txn, seconds=seconds)).answers[-1]
             except ConfigurationError as error:
                 raise LogUnavailable(str(error)) from error
             self._written = now = asyncio.get_running_loop().time()
             if written is None:
                 self._lookout.begin_anew()
                 written = now
-            assert isinstance(found, Found)
-            self._lookout.look(found.pairs, min(now - written, 2 * PULSE_SECONDS), is_latest=True)
+            assert isinstance(result, Found)
+            self._lookout.look(result.pairs, min(now - written, 2 * PULSE_SECONDS), is_latest=True)
             self._remember_heartbeats(self._lookout, now)
 
     def _key(self, member: MemberId) -> bytes:
@@ -371,9 +379,10 @@ def _is_unchanged(pair: Pair) -> Compare:
     return Compare(pair.key, Target.MODIFIED, Relation.EQUAL, pair.modified)
 
 
-def _decoded(beat: bytes) -> Beat:
+def _decoded(heartbeat: bytes) -> Beat:
     try:
-        return _decoder.decode(beat)
+        return _decoder.decode(heartbeat)
     except msgspec.MsgspecError:
-        # It lives, as its key shows. A clock of zero holds the horizon back and harms nothing.
+        # Its key shows that it is alive. A clock of zero only holds the horizon back, which is
+        # safe.
         return Beat(clock_ms=0, count=0)

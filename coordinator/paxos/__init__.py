@@ -1,1 +1,1 @@
-"""Several PostgreSQL databases as one store for the decision log, most of which have to live."""
+"""A store for the decision log that is replicated by Paxos over several PostgreSQL databases."""

@@ -1,4 +1,4 @@
-"""Several databases as one store of keys: the port `KeyStore` over the plans of `Proposer`."""
+"""The Paxos store's client, which executes the plans of `Proposer` against the databases."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from syncpoint.coordinator.stores.retrying import RetryingStore, check_not_forke
 from syncpoint.coordinator.stores.snapshot import touched
 
 PATIENCE_SECONDS = 0.1
-"""So long the slower databases are waited for where it matters which of them answer."""
+"""Extra wait for slower databases, when it matters which of them respond."""
 PAUSE_SECONDS = 0.1
 TEND_SECONDS = 1.0
-"""A database that lacks something is looked after once in this time."""
+"""Minimum time between attempts to bring lagging databases up to date."""
 TRIMS_MOST = 50
 
 _Result = TypeVar("_Result")
@@ -38,21 +38,21 @@ logger = logging.getLogger("syncpoint.log")
 
 
 class Paxos(RetryingStore):
-    """The port `KeyStore`. It belongs to the event loop on which it was opened."""
+    """A `KeyValueStore` over a quorum of databases. Bound to the event loop that opened it."""
 
     limits = Limits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
 
     def __init__(
         self,
-        place: PaxosPlace,
+        url: PaxosPlace,
         *,
         request_seconds: float | None = None,
         proposer: type[Proposer] = Proposer,
         makes_tables: bool = True,
     ) -> None:
         super().__init__(request_seconds)
-        self.place = place
-        self.proposer = proposer(len(place.databases))
+        self.place = url
+        self.proposer = proposer(len(url.databases))
         self.databases: list[Database] = []
         self._makes_tables = makes_tables
         self._process = 0
@@ -61,12 +61,12 @@ class Paxos(RetryingStore):
         self._tasks: set[asyncio.Task[Any]] = set()
         self._tended = float("-inf")
         self.reported: dict[int, MemberProblem] = {}
-        """The problems that were logged, by the member's place in the URL."""
+        """The problems that were logged, by the member's index in the URL."""
 
     async def open(self) -> None:
         await self.close()
         self._process, self._finding = os.getpid(), asyncio.Lock()
-        self.databases = [Database(each) for each in self.place.databases]
+        self.databases = [Database(database_url) for database_url in self.place.databases]
         await self._open_by(self._found)
 
     async def close(self) -> None:
@@ -75,16 +75,16 @@ class Paxos(RetryingStore):
             return
         await self._writes.close()
         await self._reads.close()
-        if self._tasks:  # what is on its way to the slowest one
+        if self._tasks:  # requests to the slowest database may still be in progress
             await asyncio.wait(self._tasks, timeout=PATIENCE_SECONDS)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for each in databases:
-            each.close()
+        for database in databases:
+            database.close()
 
     async def _found(self, seconds: float) -> None:
-        """Find the log. If no database has one, make it in all of them."""
+        """Find the existing log. If no database has one, create it in all of them."""
         try:
             await self.find()
         except (LogUnavailable, ConfigurationError):
@@ -97,17 +97,17 @@ class Paxos(RetryingStore):
             self._check_different()
 
     def _check_different(self) -> None:
-        """Two names of one database would count as two that outlive each other."""
+        """Reject two names for one database, which would count as two independent replicas."""
         states = self.proposer.states
-        known = [state.id for state in states.values()]
-        alike = [
-            str(self.databases[place].place)
-            for place, state in states.items()
-            if known.count(state.id) > 1
+        database_ids = [state.id for state in states.values()]
+        duplicates = [
+            str(self.databases[index].place)
+            for index, state in states.items()
+            if database_ids.count(state.id) > 1
         ]
-        if alike:
+        if duplicates:
             raise ConfigurationError(
-                f"{' and '.join(alike)} are one database, or one is a copy of the other: name "
+                f"{' and '.join(duplicates)} are one database, or one is a copy of the other: name "
                 "different ones in the log's URL, or drop the log's schema in the copy"
             )
 
@@ -115,10 +115,10 @@ class Paxos(RetryingStore):
         return bool(self.databases)
 
     async def trim(self) -> None:
-        """Let every database drop what it needs no more."""
+        """Delete obsolete row versions in every database."""
 
         async def trim(database: Database) -> None:
-            with suppress(Exception):  # one that is away does it later
+            with suppress(Exception):  # an unreachable database is trimmed next time
                 for _ in range(TRIMS_MOST):
                     if not await database.trim():
                         return
@@ -126,7 +126,7 @@ class Paxos(RetryingStore):
         await asyncio.gather(*map(trim, self.databases))
 
     async def replace_members(self) -> None:
-        """Let the databases in the URL be the members, and no others."""
+        """Change the membership to exactly the databases in the URL."""
         await keep_trying(self._seconds * 2, self._replace_members)
 
     async def _replace_members(self, _: float) -> None:
@@ -134,45 +134,50 @@ class Paxos(RetryingStore):
             await self._run(self.proposer.find())
             members = frozenset(state.id for state in self.proposer.states.values())
             if len(members) < len(self.databases):
-                failures = [str(each.failure) for each in self.databases if each.failure]
-                why = "; ".join(failures) or "two of them are the same one"
+                failures = [
+                    str(database.failure) for database in self.databases if database.failure
+                ]
+                reason = "; ".join(failures) or "two of them are the same one"
                 raise LogUnavailable(
                     "all databases in the log's URL have to answer before its members change: "
-                    f"{why}"
+                    f"{reason}"
                 )
             await self._run(self.proposer.find(members))
             view = self.proposer.view
         if view is None or view.members != members:
             raise self._trouble()
 
-    async def _attempt(self, step: Conditional, seconds: float) -> Performed:
+    async def _attempt(self, txn: Conditional, seconds: float) -> Performed:
         check_not_forked(self._process, "the log's client")
         if not self.databases:
             raise LogUnavailable(f"{self.place} is not open")
-        queue = self._writes if touched(step).writes else self._reads
+        queue = self._writes if touched(txn).writes else self._reads
         try:
             async with asyncio.timeout(max(seconds, 0.001)):
-                return await queue.submit(step)
+                return await queue.submit(txn)
         except TimeoutError as error:
-            why = f"{self.place} gave no answer within {seconds:.3g} s"
-            raise LogUnavailable(why) from error
+            reason = f"{self.place} gave no answer within {seconds:.3g} s"
+            raise LogUnavailable(reason) from error
 
-    async def _write(self, steps: Sequence[Conditional]) -> Sequence[Performed]:
-        written = await self._run(self.proposer.write(await self.find(), steps))
+    async def _write(self, txns: Sequence[Conditional]) -> Sequence[Performed]:
+        written = await self._run(self.proposer.write(await self.find(), txns))
         if written is None:
             raise self._trouble()
-        answers: Sequence[Performed] = written.answer
-        return answers
+        results: Sequence[Performed] = written.answer
+        return results
 
-    async def _read(self, steps: Sequence[Conditional]) -> Sequence[Performed]:
-        seen = await self._run(self.proposer.read(await self.find(), steps))
-        if seen is None:
+    async def _read(self, txns: Sequence[Conditional]) -> Sequence[Performed]:
+        result = await self._run(self.proposer.read(await self.find(), txns))
+        if result is None:
             raise self._trouble()
-        answers: Sequence[Performed] = seen.answer
-        return answers
+        results: Sequence[Performed] = result.answer
+        return results
 
     async def find(self) -> View:
-        """The ballot to write in. Raises `LogUnavailable` and `ConfigurationError`."""
+        """Return the ballot to write in, finding or starting one if necessary.
+
+        Raises `LogUnavailable` and `ConfigurationError`.
+        """
         async with self._finding:
             if self.proposer.view is None:
                 await self._run(self.proposer.find())
@@ -187,17 +192,17 @@ class Paxos(RetryingStore):
         if self.proposer.view is None:
             return
         problems = member_problems(self.proposer, self.databases)
-        for place, problem in problems.items():
-            if self.reported.get(place) != problem:
+        for index, problem in problems.items():
+            if self.reported.get(index) != problem:
                 log_event(
                     logger, logging.WARNING, "paxos-member", "%s: %s", problem.message, problem.fix,
-                    place=str(self.databases[place].place), fix=problem.fix,
+                    place=str(self.databases[index].place), fix=problem.fix,
                 )  # fmt: skip
         responding = self.proposer.states
         self.reported = {
-            place: problem for place, problem in self.reported.items() if place not in responding
+            index: problem for index, problem in self.reported.items() if index not in responding
         } | problems
-        self.proposer.stale -= {place for place, state in responding.items() if state.votes}
+        self.proposer.stale -= {index for index, state in responding.items() if state.votes}
 
     async def catch_up(self, last: int, seconds: float) -> dict[int, State]:
         """Copy the slots up to `last` to all members, within `seconds`; return their states."""
@@ -207,55 +212,61 @@ class Paxos(RetryingStore):
                 await self._wait_for_requests()
                 await self._run(self.proposer.bring_all(view, last))
                 await self._wait_for_requests()
-        states = await self._ask(Ask([(place, Look()) for place in range(len(self.databases))]))
-        return {place: state for place, state in enumerate(states) if state is not None}
+        states = await self._ask(Ask([(index, Look()) for index in range(len(self.databases))]))
+        return {index: state for index, state in enumerate(states) if state is not None}
 
     async def _wait_for_requests(self) -> None:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     def _trouble(self) -> Exception:
-        """Why no majority of the databases does what is asked."""
-        failures = [each.failure for each in self.databases if each.failure is not None]
+        """Return an error that explains why no majority of the databases completed a request."""
+        failures = [item.failure for item in self.databases if item.failure is not None]
         minority = (len(self.databases) - 1) // 2
-        lasting = [each for each in failures if not is_passing(each)]
-        if len(lasting) > minority:
-            return type(lasting[0])("; ".join(map(str, lasting)))
+        permanent = [item for item in failures if not is_passing(item)]
+        if len(permanent) > minority:
+            return type(permanent[0])("; ".join(map(str, permanent)))
         states = self.proposer.states
-        back = [
-            str(self.databases[place].place)
-            for place, state in states.items()
+        restored = [
+            str(self.databases[index].place)
+            for index, state in states.items()
             if not state.votes and is_marked_stale(state)
         ]
-        if len(back) > minority:
+        if len(restored) > minority:
             return ConfigurationError(
-                f"{' and '.join(back)} were restored from backups, and no majority remembers what "
+                f"{' and '.join(restored)} were restored from backups, and no majority "
+                "remembers what "
                 "was decided since: end all processes that use the log, and run "
                 "`syncpoint log restored`"
             )
-        stale = [f"{name} is an older copy, and needs a majority of the others" for name in back]
-        why = "; ".join([*map(str, failures), *stale]) or "others were always faster"
-        return LogUnavailable(f"no majority of the databases of {self.place} agrees: {why}")
+        stale = [
+            f"{name} is an older copy, and needs a majority of the others" for name in restored
+        ]
+        reason = (
+            "; ".join([*map(str, failures), *stale]) or "repeated conflicts with concurrent writers"
+        )
+        return LogUnavailable(f"no majority of the databases of {self.place} agrees: {reason}")
 
     # Plans.
 
     async def _run(self, plan: Plan[_Result]) -> _Result:
-        answers: Any = None
+        """Execute a plan of the proposer: send its requests and feed it the responses."""
+        responses: Any = None
         while True:
             try:
-                ask = plan.send(answers)
+                broadcast = plan.send(responses)
             except StopIteration as done:
                 result: _Result = done.value
                 return result
-            if isinstance(ask, Pause):
+            if isinstance(broadcast, Pause):
                 await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
-                answers = None
+                responses = None
             else:
-                answers = await self._ask(ask)
+                responses = await self._ask(broadcast)
 
-    async def _ask(self, ask: Ask) -> list[Any]:
-        """Whatever is still on its way when the answers suffice goes on."""
-        tasks = [self._start(self._call(place, request)) for place, request in ask.calls]
+    async def _ask(self, broadcast: Ask) -> list[Any]:
+        """Send requests concurrently and return once enough have completed. The rest continue."""
+        tasks = [self._start(self._call(index, request)) for index, request in broadcast.calls]
 
         def answers() -> list[Any]:
             return [task.result() if task.done() else None for task in tasks]
@@ -263,24 +274,24 @@ class Paxos(RetryingStore):
         pending = set(tasks)
         while pending:
             _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            if pending and ask.suffice(answers()):
-                if ask.patience:
+            if pending and broadcast.suffice(answers()):
+                if broadcast.patience:
                     await asyncio.wait(pending, timeout=PATIENCE_SECONDS)
                 break
         return answers()
 
-    async def _call(self, place: int, request: Request) -> Any:
-        database = self.databases[place]
+    async def _call(self, index: int, request: Request) -> Any:
+        database = self.databases[index]
         primary = self.databases[request.primary] if isinstance(request, Join) else None
-        answer = await database.do(request, primary)
-        if isinstance(answer, Held):
-            self.proposer.heard(answer)
-        elif answer is None and isinstance(request, Accept):
+        response = await database.do(request, primary)
+        if isinstance(response, Held):
+            self.proposer.heard(response)
+        elif response is None and isinstance(request, Accept):
             self._tend()
-        return answer
+        return response
 
     def _tend(self) -> None:
-        """Look after the databases that lack something, now and then."""
+        """Start a repair of lagging databases, at most once per `REPAIR_INTERVAL_SECONDS`."""
         now = asyncio.get_running_loop().time()
         if now - self._tended > TEND_SECONDS:
             self._tended = now
@@ -294,8 +305,8 @@ class Paxos(RetryingStore):
         if proposer.view is not None:
             await self._run(proposer.bring_all(proposer.view))
 
-    def _start(self, work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
-        task = asyncio.get_running_loop().create_task(work)
+    def _start(self, coroutine: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
         return task
@@ -303,4 +314,4 @@ class Paxos(RetryingStore):
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # nobody may wait for it any more
+            task.exception()  # mark it as retrieved: there may be no waiter left

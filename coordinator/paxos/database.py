@@ -1,4 +1,4 @@
-"""One database of the log: requests as SQL, over a session that writes and one that reads."""
+"""One acceptor database, which executes requests as SQL over a write and a read session."""
 
 from __future__ import annotations
 
@@ -40,25 +40,25 @@ from syncpoint.coordinator.stores.operations import Written as Done
 from syncpoint.coordinator.stores.snapshot import touched
 
 REQUEST_SECONDS = 1.5
-"""A primary that says nothing for so long is replaced."""
+"""Request timeout. A primary that does not respond within it is replaced."""
 COPY_SECONDS = 10.0
-"""For a page of a log that is copied."""
+"""Timeout for one page when the log is copied."""
 REST_SECONDS = 0.2
-"""A database that cannot be reached is left alone for so long."""
+"""Delay before reconnecting to an unreachable database."""
 NOTE_SECONDS = 0.5
 WAITING_MOST = 16
-"""One that falls further behind joins the ballot again later."""
+"""A database that falls further behind rejoins the ballot later."""
 
 BYTES_A_SECOND = 10_000_000
-"""Longer messages have more time."""
+"""Assumed throughput, by which the timeout of a long message is extended."""
 
 
 class Line:
-    """A session for one request at a time, in the order in which they came."""
+    """A database session that serves one request at a time, in FIFO order, and reconnects."""
 
-    def __init__(self, place: PostgreSQLPlace, hello: str) -> None:
-        self._place = place
-        self._hello = hello
+    def __init__(self, url: PostgreSQLPlace, init_sql: str) -> None:
+        self._place = url
+        self._hello = init_sql
         self._turn = asyncio.Lock()
         self._waiting = 0
         self._session: Session | None = None
@@ -68,7 +68,7 @@ class Line:
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Session]:
-        """What fails inside costs the session, and so rolls back what it had begun."""
+        """Borrow the session. An error in the block closes it, which rolls back its transaction."""
         if self._waiting >= WAITING_MOST:
             raise LogUnavailable(f"{self._place} is slower than the others")
         self._waiting += 1
@@ -77,7 +77,7 @@ class Line:
                 session = await self._connected()
                 try:
                     yield session
-                except TryAgain:  # it has rolled back
+                except TryAgain:  # already rolled back
                     raise
                 except BaseException:
                     session.close()
@@ -96,13 +96,13 @@ class Line:
             raise type(self._failure)(str(self._failure))
         try:
             self._session = await Session.open(self._place, REQUEST_SECONDS)
-            # It may be another server than before, or have crashed.
+            # The server may have been replaced or have crashed since the last session.
             await self._session.ask(self._hello, REQUEST_SECONDS)
         except BaseException as error:
-            is_in = self._session is not None
+            is_logged_in = self._session is not None
             self._drop()
             if isinstance(error, LogUnavailable) or (
-                isinstance(error, ConfigurationError) and not is_in
+                isinstance(error, ConfigurationError) and not is_logged_in
             ):
                 self._rests_until, self._failure = clock() + REST_SECONDS, error
             raise
@@ -119,14 +119,14 @@ class Line:
 
 
 class Database:
-    """Answers requests; None where it does not, and `failure` then says why."""
+    """One database of the log. A failed request returns None, and `failure` holds its error."""
 
-    def __init__(self, place: PostgreSQLPlace) -> None:
-        self.place = place
+    def __init__(self, url: PostgreSQLPlace) -> None:
+        self.place = url
         self.failure: Exception | None = None
-        self._statements = Statements(place.schema)
-        hello = self._statements.look()
-        self._writing, self._reading = Line(place, hello), Line(place, hello)
+        self._statements = Statements(url.schema)
+        init_sql = self._statements.look()
+        self._writing, self._reading = Line(url, init_sql), Line(url, init_sql)
         self._noted = float("-inf")
 
     def close(self) -> None:
@@ -134,17 +134,19 @@ class Database:
         self._reading.close()
 
     async def do(self, request: Request, primary: Database | None = None) -> Any:
-        """`primary` is the database from which to copy."""
+        """Execute a request. For `JoinBallot`, `primary` is the database to copy from."""
         try:
-            answer = await self._do(request, primary)
+            response = await self._do(request, primary)
         except TryAgain:
-            self.failure = LogUnavailable(f"{self.place}: others were always faster")
+            self.failure = LogUnavailable(
+                f"{self.place}: repeated conflicts with concurrent writers"
+            )
             return None
         except (LogUnavailable, ConfigurationError) as error:
             self.failure = error
             return None
         self.failure = None
-        return answer
+        return response
 
     async def _do(self, request: Request, primary: Database | None) -> Any:
         sql = self._statements
@@ -178,12 +180,15 @@ class Database:
             case Open(ballot):
                 return _state((await self._ask(self._writing, sql.open(ballot)))[-1])
 
-    async def _ask(self, line: Line, message: str) -> list[Rows]:
-        async with line.session() as session:
+    async def _ask(self, channel: Line, message: str) -> list[Rows]:
+        async with channel.session() as session:
             return await session.ask(message, _seconds(message))
 
     def _noting(self, request: Any) -> Any:
-        """Notes go along twice a second at the most: any backup is older."""
+        """Strip a request's notes so that they are sent at most twice a second.
+
+        That is often enough, because any backup is older.
+        """
         now = asyncio.get_running_loop().time()
         if now - self._noted < NOTE_SECONDS:
             return msgspec.structs.replace(request, notes=())
@@ -191,87 +196,96 @@ class Database:
         return request
 
     async def _read(self, read: Read) -> Seen | None:
-        found = touched(Conditional(then=read.work))
-        (rows,) = await self._ask(self._reading, self._statements.read(read.ballot, found))
+        access = touched(Conditional(then=read.work))
+        (rows,) = await self._ask(self._reading, self._statements.read(read.ballot, access))
         last = next((row[3] for row in rows if row[0] == _PRIMARY), None)
         if last is None:
             return None
-        snapshot = snapshot_of(found, [row for row in rows if row[0] != _PRIMARY])
-        return Seen(last, [snapshot.perform(step, 0) for step in read.work])
+        snapshot = snapshot_of(access, [row for row in rows if row[0] != _PRIMARY])
+        return Seen(last, [snapshot.perform(txn, 0) for txn in read.work])
 
     async def _append(self, append: Append) -> Written | None:
-        steps: Sequence[Conditional] = append.work
+        txns: Sequence[Conditional] = append.work
         append, sql = self._noting(append), self._statements
-        if len(steps) == 1 and steps[0].compares:
-            new = [each for each in steps[0].then if isinstance(each, Register)]
-            if new and len(new) == len(steps[0].then):
-                is_done, written = await self._register(append, steps[0].compares, new)
+        if len(txns) == 1 and txns[0].compares:
+            puts = [put for put in txns[0].then if isinstance(put, Register)]
+            if puts and len(puts) == len(txns[0].then):
+                is_done, written = await self._register(append, txns[0].compares, puts)
                 if is_done:
                     return written
-        found = touched(Conditional(then=tuple(steps))) if steps else None
+        access = touched(Conditional(then=tuple(txns))) if txns else None
         async with self._writing.session() as session:
             reserved, *rest = await session.ask(
-                sql.reserve(append, len(steps), found), REQUEST_SECONDS
+                sql.reserve(append, len(txns), access), REQUEST_SECONDS
             )
             if not reserved:
                 await session.ask("ROLLBACK", REQUEST_SECONDS)
                 return None
             ((last, trimmed),) = reserved
             rows: list[Row] = []
-            answers: list[Performed] = []
-            if found is not None:
-                snapshot = snapshot_of(found, rest[0])
-                for slot, step in enumerate(steps, last - len(steps) + 1):
+            results: list[Performed] = []
+            if access is not None:
+                snapshot = snapshot_of(access, rest[0])
+                for slot, txn in enumerate(txns, last - len(txns) + 1):
                     snapshot.changed.clear()
-                    answers.append(snapshot.perform(step, slot))
+                    results.append(snapshot.perform(txn, slot))
                     rows += [
                         Row(key.hex(), slot, pair.created, pair.value.hex())
                         if pair is not None
                         else Row(key.hex(), slot, slot, None)
                         for key, pair in snapshot.changed.items()
                     ]
-            message = sql.append(append, last - len(steps), rows)
+            message = sql.append(append, last - len(txns), rows)
             above, *_ = await session.ask(message, _seconds(message))
-        return Written(append.known, last, trimmed, [*_rows(above), *rows], answers)
+        return Written(append.known, last, trimmed, [*_rows(above), *rows], results)
 
     async def _register(
-        self, append: Append, compares: Sequence[Compare], new: Sequence[Register]
+        self, append: Append, compares: Sequence[Compare], puts: Sequence[Register]
     ) -> tuple[bool, Written | None]:
-        """Whether that was it; else a comparison does not hold, and the other side is taken."""
+        """Try the fast path for write-once keys, and return (handled, result).
+
+        `handled` is False if a comparison failed, so that the `otherwise` branch must run.
+        """
         rows = [
-            New(each.key.hex(), each.value.hex(), each.beside.hex(), each.rest.hex() or None)
-            for each in new
+            New(put.key.hex(), put.value.hex(), put.beside.hex(), put.rest.hex() or None)
+            for put in puts
         ]
         message = self._statements.register(append, compares, rows)
-        reserved, made, above, *_ = await self._ask(self._writing, message)
+        reserved, inserted, above, *_ = await self._ask(self._writing, message)
         if not reserved:
             return True, None
-        if not made:
+        if not inserted:
             return False, None
         ((slot, trimmed),) = reserved
-        keys = {key for _, key in made}
+        keys = {key for _, key in inserted}
         written = _rows(above)
-        for each in rows:
-            if each.key in keys:
-                written.append(Row(each.key, slot, slot, each.value))
-                if each.rest:
-                    written.append(Row(each.beside, slot, slot, each.rest))
-        yes, no = Performed(True, (Done(),)), Performed(False, ())
-        answers = tuple(yes if each.key in keys else no for each in rows)
-        answer = [Performed(True, answers, slot)]
-        return True, Written(append.known, slot, trimmed, written, answer)
+        for put in rows:
+            if put.key in keys:
+                written.append(Row(put.key, slot, slot, put.value))
+                if put.rest:
+                    written.append(Row(put.beside, slot, slot, put.rest))
+        created, existed = Performed(True, (Done(),)), Performed(False, ())
+        results = tuple(created if put.key in keys else existed for put in rows)
+        response = [Performed(True, results, slot)]
+        return True, Written(append.known, slot, trimmed, written, response)
 
     async def _join(self, join: Join, primary: Database) -> Held | None:
-        """Copy the log of the primary as it is now, above what both are known to have."""
+        """Copy the primary's current log, starting after the slots that both are known to have."""
         sql = self._statements
         target = await Session.open(self.place, REQUEST_SECONDS)
         try:
-            own = _state(*(await target.ask(sql.lock(), REQUEST_SECONDS))[-2:])
+            target_state = _state(*(await target.ask(sql.lock(), REQUEST_SECONDS))[-2:])
             source = await Session.open(primary.place, REQUEST_SECONDS)
             try:
-                theirs = _state((await source.ask(sql.primary(join.ballot), REQUEST_SECONDS))[-1])
-                known = joins_from(own, theirs) if own and theirs else None
-                if known is None or theirs is None:
+                source_state = _state(
+                    (await source.ask(sql.primary(join.ballot), REQUEST_SECONDS))[-1]
+                )
+                known = (
+                    joins_from(target_state, source_state)
+                    if target_state and source_state
+                    else None
+                )
+                if known is None or source_state is None:
                     return None
                 await target.ask(sql.drop(known), COPY_SECONDS)
                 slot, key = known + 1, ""
@@ -283,12 +297,12 @@ class Database:
                     key, slot, *_ = page[-1]
             finally:
                 source.close()
-            return _held(await target.ask(sql.join(theirs, is_whole=not known), COPY_SECONDS))
+            return _held(await target.ask(sql.join(source_state, is_whole=not known), COPY_SECONDS))
         finally:
             target.close()
 
     async def trim(self) -> bool:
-        """Drop what is not needed any more; whether there is more of it."""
+        """Delete one batch of obsolete rows, and return whether more remain."""
         *_, ((is_more,),) = await self._ask(self._writing, self._statements.trim())
         return bool(is_more)
 
@@ -303,12 +317,12 @@ def _seconds(message: str) -> float:
 def _state(rows: Rows, notes: Rows = ()) -> State | None:
     if not rows:
         return None
-    told = {str(note[0]): Held(*note) for note in notes}
-    return msgspec.convert((*rows[0], told), State)
+    positions = {str(note[0]): Held(*note) for note in notes}
+    return msgspec.convert((*rows[0], positions), State)
 
 
-def _held(found: list[Rows]) -> Held | None:
-    rows = next((rows for rows in reversed(found) if rows and len(rows[0]) == 3), ())
+def _held(results: list[Rows]) -> Held | None:
+    rows = next((rows for rows in reversed(results) if rows and len(rows[0]) == 3), ())
     return Held(*rows[0]) if rows else None
 
 

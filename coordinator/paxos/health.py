@@ -23,21 +23,21 @@ class MemberProblem(NamedTuple):
 
 
 def member_problems(proposer: Proposer, databases: Sequence[Database]) -> dict[int, MemberProblem]:
-    """Return the problems that the proposer's last look has shown, by place in the URL."""
+    """Return the problems in the states that the proposer read last, by index in the URL."""
     problems = {}
-    for place, database in enumerate(databases):
-        name, failure, state = database.place, database.failure, proposer.states.get(place)
+    for index, database in enumerate(databases):
+        name, failure, state = database.place, database.failure, proposer.states.get(index)
         if failure is not None and isinstance(failure.__cause__, _MISSING_TABLES):
             message = f"{name} is empty: it has no tables of the decision log, and does not vote"
-            problems[place] = MemberProblem(message, _CREATE)
+            problems[index] = MemberProblem(message, _CREATE)
         elif isinstance(failure, ConfigurationError):
             fix = "if the database was lost, create it and run `syncpoint log create`"
-            problems[place] = MemberProblem(f"a database of the log does not vote: {failure}", fix)
+            problems[index] = MemberProblem(f"a database of the log does not vote: {failure}", fix)
         elif state and proposer.view and state.id not in proposer.view.members:
-            message = f"{name} is no member of this log, and does not vote"
-            problems[place] = MemberProblem(message, _CREATE)
-        elif place in proposer.stale:
+            message = f"{name} is not a member of this log, and does not vote"
+            problems[index] = MemberProblem(message, _CREATE)
+        elif index in proposer.stale:
             message = f"{name} was replaced by an older copy, and had lost part of the decision log"
             fix = "no action is needed: it votes again once the log has been copied to it"
-            problems[place] = MemberProblem(message, fix)
+            problems[index] = MemberProblem(message, fix)
     return problems

@@ -1,14 +1,16 @@
-"""One process's part of the agreement between the databases. Pure.
+"""The proposer's side of the Paxos protocol. No I/O.
 
-Its methods are plans: generators that yield what is to be asked of which databases, and are sent
-the answers. None is no answer, or a refusal; the request may have been done, or may yet be.
+Its methods are plans: generators that yield requests for the databases, and are sent the responses.
+A response of None means a timeout or a rejection; the request may have been applied, or may still
+be.
 
-Any process writes at the primary, which gives out the slots, and takes what was written to the
-others: it stands when a majority has it. No process is a leader, so a dead one leaves nothing to
-clean up. If the primary does not answer, any process begins another ballot: a majority promises to
-take part in no lower one, and the database among them with the longest log becomes the primary.
+Any process writes at the primary, which assigns the slots, and then replicates the rows to the
+other databases. A write is chosen once a majority has it. No process is a leader, so a dead one
+leaves nothing to clean up. If the primary does not respond, any process starts a new ballot: a
+majority promises to take part in no lower one, and the database among them with the longest log
+becomes the primary.
 
-`tests/ballots` checks these plans in random histories, and takes each rule away in turn.
+`tests/ballots` checks these plans in random histories, and removes each rule in turn.
 """
 
 from __future__ import annotations
@@ -41,13 +43,14 @@ from syncpoint.coordinator.paxos.staleness import is_marked_stale, missing_posit
 
 Answers = Sequence[Any]
 FAILURES_MOST = 3
-"""In one ballot, one after the other. Then another database becomes the primary."""
+"""Consecutive failures in one ballot after which another database becomes the primary."""
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """Requests to make at the same time. Once the answers suffice, the others are not waited for.
+    """Concurrent requests, each paired with the index of its database.
 
-    With `patience` they still are, for a moment.
+    The plan resumes as soon as `is_enough` accepts the responses so far. With
+    `waits_for_stragglers` the remaining requests get a short extra time.
     """
 
     calls: Sequence[tuple[int, Request]]
@@ -56,7 +59,7 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Pause(msgspec.Struct, frozen=True):
-    """Wait for a random moment, so that two processes do not depose each other for ever."""
+    """A random delay, so that two proposers do not preempt each other indefinitely."""
 
 
 T = TypeVar("T")
@@ -64,10 +67,13 @@ Plan = Generator[Ask | Pause, Any, T]
 
 
 class View(msgspec.Struct, eq=False):
-    """A ballot as this process knows it. `primary` is a place in the URL, `id` that database.
+    """A ballot as this process knows it.
 
-    A majority has the log of this ballot up to `known`. That says nothing of another ballot, which
-    may be an earlier one.
+    Attributes:
+        primary: The index of the primary in the URL.
+        id: The id of the primary.
+        known: The slot up to which a majority has the log of this ballot. This implies nothing
+            about another ballot, which may be an earlier one.
     """
 
     ballot: int
@@ -78,20 +84,20 @@ class View(msgspec.Struct, eq=False):
     known: int
 
 
-def _view(place: int, state: State) -> View:
-    return View(state.ballot, place, state.id, state.members, state.admits, state.chosen)
+def _view(index: int, state: State) -> View:
+    return View(state.ballot, index, state.id, state.members, state.admits, state.chosen)
 
 
-def is_majority(some: Collection[str], *groups: Collection[str]) -> bool:
-    """Whether most of each group are among them."""
-    return all(2 * len(frozenset(group) & frozenset(some)) > len(group) for group in groups)
+def is_majority(present: Collection[str], *groups: Collection[str]) -> bool:
+    """Return whether `present` includes a majority of every group."""
+    return all(2 * len(frozenset(group) & frozenset(present)) > len(group) for group in groups)
 
 
 def joins_from(target: State, primary: State) -> int | None:
-    """Up to where the target may keep its log when it joins the ballot; None if it may not join.
+    """Return the last slot that `target` may keep when it joins the ballot, or None if it may not.
 
-    What it does not know to stand is replaced. All is, if it is known to have lost data, or
-    lacks deletions that the primary has dropped.
+    Slots that it does not know to be chosen are replaced. All slots are replaced if it is known to
+    have lost data, or lacks tombstones that the primary has purged.
     """
     is_later = target.ballot < primary.ballot or (
         target.ballot == primary.ballot and not target.is_primary and target.last <= primary.last
@@ -105,8 +111,8 @@ def joins_from(target: State, primary: State) -> int | None:
     return target.chosen if target.chosen >= primary.trimmed else 0
 
 
-def ids(answers: Iterable[Held | State | None]) -> frozenset[str]:
-    return frozenset(each.id for each in answers if each is not None)
+def ids(responses: Iterable[Held | State | None]) -> frozenset[str]:
+    return frozenset(response.id for response in responses if response is not None)
 
 
 def _newest(states: dict[int, State]) -> State:
@@ -124,17 +130,17 @@ def _has_quorum(states: dict[int, State]) -> bool:
 
 
 class Proposer:
-    """Knows `count` databases by their places in the log's URL."""
+    """The Paxos proposer for `count` databases, identified by their index in the log's URL."""
 
     def __init__(self, count: int) -> None:
         self.view: View | None = None
         """The ballot to write in; None until it is found, and after a failure."""
         self.notes: dict[str, Held] = {}
-        """The most that each database was heard to have. The others remember it."""
+        """The highest position that each database has reported. The other databases store it."""
         self.states: dict[int, State] = {}
-        """As they were seen last."""
+        """The most recently read state of each database."""
         self.stale: set[int] = set()
-        """The places of the members that were seen to have lost data, even if repaired since."""
+        """The indexes of the members that were seen to have lost data, even if repaired since."""
         self._unverified: set[int] = set()
         self._databases = range(count)
         self._highest = 0
@@ -144,10 +150,10 @@ class Proposer:
     # Writing and reading.
 
     def write(self, view: View, work: Any) -> Plan[Written | None]:
-        """Do it at the primary; None where it is not certain that it stands."""
+        """Execute `work` at the primary and replicate it. Return None unless it is chosen."""
         append = Append(view.ballot, view.known, work, tuple(self.notes.values()))
-        (answer,) = yield Ask([(view.primary, append)])
-        written = cast("Written | None", answer)
+        (response,) = yield Ask([(view.primary, append)])
+        written = cast("Written | None", response)
         if written is not None:
             self.heard(Held(view.id, view.ballot, written.last))
             if (yield from self._spread(view, written)):
@@ -157,64 +163,64 @@ class Proposer:
         return None
 
     def read(self, view: View, work: Any) -> Plan[Seen | None]:
-        """Read at the primary. A majority confirms that it still is one, and has what it shows."""
+        """Read at the primary. A majority must confirm the ballot and have the slots read."""
         others, known = self._others(view), view.known
-        confirm = [(each, Confirm(view.ballot)) for each in others]
+        confirm = [(index, Confirm(view.ballot)) for index in others]
 
-        def is_confirmed(answers: Answers) -> bool:
-            seen, *held = answers
-            return seen is not None and self._hold(view, held, seen.last)
+        def is_confirmed(responses: Answers) -> bool:
+            result, *held = responses
+            return result is not None and self._hold(view, held, result.last)
 
         calls: list[tuple[int, Request]] = [(view.primary, Read(view.ballot, work)), *confirm]
-        answer, *held = yield Ask(calls, is_confirmed)
-        seen = cast("Seen | None", answer)
-        if seen is not None and self.is_complete(seen, known):
-            if is_confirmed([seen, *held]):
-                return seen
-            # It may be on its way to them.
-            last = seen.last
+        response, *held = yield Ask(calls, is_confirmed)
+        result = cast("Seen | None", response)
+        if result is not None and self.is_complete(result, known):
+            if is_confirmed([result, *held]):
+                return result
+            # The last slots may still be in transit to the followers.
+            last = result.last
             held = yield Ask(confirm, lambda held: self._hold(view, held, last))
             if self._hold(view, held, last) or (yield from self.write(view, ())):
-                return seen
+                return result
         self._leave(view)
         return None
 
-    def is_complete(self, seen: Seen, known: int) -> bool:
+    def is_complete(self, result: Seen, known: int) -> bool:
         """Return whether the primary still has the slots that were chosen before the read."""
-        return seen.last >= known
+        return result.last >= known
 
     def heard(self, held: Held) -> None:
-        """A database has said how much it has, perhaps later than anybody waited for it."""
-        former = self.notes.get(held.id)
-        if former is None or (former.ballot, former.last) < (held.ballot, held.last):
+        """Record a position that a database reported, even if no plan waits for it any more."""
+        previous = self.notes.get(held.id)
+        if previous is None or (previous.ballot, previous.last) < (held.ballot, held.last):
             self.notes[held.id] = held
 
     def _spread(self, view: View, written: Written) -> Plan[bool]:
-        """Take to the others what the primary has on disk; whether a majority has it."""
+        """Send the primary's durable rows to the followers; return whether a majority has them."""
         others = self._others(view)
         accept = Accept(view.ballot, written, tuple(self.notes.values()))
-        calls = [(each, accept) for each in others]
-        answers = yield Ask(calls, lambda answers: self._hold(view, answers, written.last))
-        if not self._hold(view, answers, written.last):
-            silent = [each for each, held in zip(others, answers, strict=True) if held is None]
+        calls = [(index, accept) for index in others]
+        responses = yield Ask(calls, lambda responses: self._hold(view, responses, written.last))
+        if not self._hold(view, responses, written.last):
+            silent = [index for index, held in zip(others, responses, strict=True) if held is None]
             joined = yield from self.bring(view, silent, written.last)
-            if not self._hold(view, [*answers, *joined], written.last):
+            if not self._hold(view, [*responses, *joined], written.last):
                 return False
         view.known = max(view.known, written.last)
         return True
 
-    def _hold(self, view: View, answers: Answers, last: int) -> bool:
-        """Whether a majority has the log up to there, the primary included."""
-        holders = (held for held in answers if held is not None and held.last >= last)
+    def _hold(self, view: View, responses: Answers, last: int) -> bool:
+        """Return whether a majority, including the primary, has the log up to slot `last`."""
+        holders = (held for held in responses if held is not None and held.last >= last)
         return is_majority({view.id, *ids(holders)}, view.members)
 
     def _others(self, view: View) -> list[int]:
-        """All that may be members beside the primary."""
+        """Return the indexes of all databases except the primary that may be members."""
         states = self.states
         return [
-            each
-            for each in self._databases
-            if each != view.primary and (each not in states or states[each].id in view.members)
+            index
+            for index in self._databases
+            if index != view.primary and (index not in states or states[index].id in view.members)
         ]
 
     def _leave(self, view: View) -> None:
@@ -224,34 +230,39 @@ class Proposer:
             self.view, self._failed = None, view
 
     def _is_stuck(self, view: View) -> bool:
-        """Its primary shows itself, and yet nothing can be written there, as on a full disk."""
+        """Return whether writes keep failing although the primary responds, as on a full disk."""
         is_same = self._failed is not None and self._failed.ballot == view.ballot
         return is_same and self._failures >= FAILURES_MOST
 
     # Ballots.
 
     def find(self, change: frozenset[str] = frozenset()) -> Plan[None]:
-        """Go on with the ballot there is. Begin one if there is none, or to take somebody in.
+        """Set `view` to the current ballot. Start one if there is none, or to readmit a member.
 
-        `change` are to be the members from now on.
+        If `change` is not empty, it becomes the new set of members.
         """
-        for is_sure in (False, True):
+        for is_final in (False, True):
             states = yield from self._look()
             if not states or not (yield from self._is_founded(states)):
                 return
             newest = _newest(states)
             members = newest.members | newest.former | change
-            back = frozenset(
+            restarted = frozenset(
                 state.nonce for state in states.values() if state.id in members and not state.votes
             )
             view = self._view_of(states)
-            is_right = not change or (view is not None and change == view.members)
-            if view is not None and back <= view.admits and is_right and not self._is_stuck(view):
+            has_wanted_members = not change or (view is not None and change == view.members)
+            if (
+                view is not None
+                and restarted <= view.admits
+                and has_wanted_members
+                and not self._is_stuck(view)
+            ):
                 self.view = view
                 return
-            if not is_sure:
+            if not is_final:
                 yield Pause()
-        yield from self._begin(back, change)
+        yield from self._begin(restarted, change)
 
     def _look(self) -> Plan[dict[int, State]]:
         """Read the members' states, revoke the votes of stale ones, and restore a quorum."""
@@ -260,11 +271,11 @@ class Proposer:
             # A slow member may hold the only proof that a restarted one has lost data.
             states = yield from self._read_states(self.suffice_to_believe)
         yield from self._verify(states)
-        sane = self.select_believed(states)
-        if sane:
-            answers = yield Ask([(each, Believe(states[each].nonce)) for each in sane])
-            for each, state in zip(sane, answers, strict=True):
-                states[each] = states[each] if state is None else state
+        restorable = self.select_believed(states)
+        if restorable:
+            responses = yield Ask([(index, Believe(states[index].nonce)) for index in restorable])
+            for index, state in zip(restorable, responses, strict=True):
+                states[index] = states[index] if state is None else state
         self.states = states
         for state in states.values():
             noted = (note.ballot for note in state.notes.values())
@@ -277,30 +288,30 @@ class Proposer:
         return any(state.votes and position(state) == newest for state in states.values())
 
     def _read_states(self, suffice: Callable[[Answers], bool]) -> Plan[dict[int, State]]:
-        answers = yield Ask([(each, Look()) for each in self._databases], suffice, True)
-        return {each: state for each, state in enumerate(answers) if state is not None}
+        responses = yield Ask([(index, Look()) for index in self._databases], suffice, True)
+        return {index: state for index, state in enumerate(responses) if state is not None}
 
-    def suffice_to_believe(self, answers: Answers) -> bool:
+    def suffice_to_believe(self, responses: Answers) -> bool:
         """Return whether to stop waiting for members before a restarted one gets its vote back."""
-        return all(answers)
+        return all(responses)
 
     def _verify(self, states: dict[int, State]) -> Plan[None]:
         """Have each member that seems to have lost data check that, and update `states`."""
         calls = [
-            (place, Verify(held))
-            for place, state in states.items()
+            (index, Verify(held))
+            for index, state in states.items()
             if (held := self.suspect(state, states)) and (state.votes or not is_marked_stale(state))
         ]
-        answers = (yield Ask(calls)) if calls else []
+        responses = (yield Ask(calls)) if calls else []
         self._unverified = set()
-        for (place, _), state in zip(calls, answers, strict=True):
+        for (index, _), state in zip(calls, responses, strict=True):
             if state is None:
-                self._unverified.add(place)
-                del states[place]
+                self._unverified.add(index)
+                del states[index]
             else:
-                states[place] = state
+                states[index] = state
         self.stale.update(
-            place for place, state in states.items() if not state.votes and is_marked_stale(state)
+            index for index, state in states.items() if not state.votes and is_marked_stale(state)
         )
 
     def suspect(self, state: State, states: dict[int, State]) -> Held | None:
@@ -308,11 +319,11 @@ class Proposer:
         return missing_position(state, states.values(), self.notes.values())
 
     def select_believed(self, states: dict[int, State]) -> list[int]:
-        """Return the places of the restarted members that vote again without being copied to.
+        """Return the indexes of the restarted members that may vote again without a copy.
 
-        Any of them may be an older copy of which no member has proof. So none is believed while
+        Any of them may be a stale copy without any member having proof. So none is selected while
         the others are a majority with the newest log, and otherwise only the most advanced ones:
-        members that lack a decision must not elect among themselves.
+        members that lack a decision must not elect a primary among themselves.
         """
         if not states:
             return []
@@ -321,28 +332,28 @@ class Proposer:
             return []
         candidates = sorted(
             (
-                (position(state), state.promised, state.id, place)
-                for place, state in states.items()
-                if state.id in newest.members | newest.former and self.is_believable(place, states)
+                (position(state), state.promised, state.id, index)
+                for index, state in states.items()
+                if state.id in newest.members | newest.former and self.is_believable(index, states)
             ),
             reverse=True,
         )
-        voters, believed = set(_voters(states)), []
-        for reached, _, id, place in candidates:
+        voters, selected = set(_voters(states)), []
+        for reached, _, id, index in candidates:
             if reached < position(newest) and is_majority(voters, newest.members, newest.former):
                 break
             voters.add(id)
-            believed.append(place)
-        return believed
+            selected.append(index)
+        return selected
 
-    def suffice(self, answers: Answers) -> bool:
-        """Whether no database that is silent can have what matters."""
+    def suffice(self, responses: Answers) -> bool:
+        """Return whether a majority responded, so that no chosen write can have been missed."""
         newest = max(
-            (state for state in answers if state is not None),
+            (state for state in responses if state is not None),
             key=lambda state: (state.ballot, state.last),
             default=None,
         )
-        return newest is not None and is_majority(ids(answers), newest.members, newest.former)
+        return newest is not None and is_majority(ids(responses), newest.members, newest.former)
 
     def is_believable(self, database: int, states: dict[int, State]) -> bool:
         """Return whether the member has restarted, and nothing proves that it lost data."""
@@ -352,42 +363,46 @@ class Proposer:
         return not is_marked_stale(state)
 
     def _view_of(self, states: dict[int, State]) -> View | None:
-        """The ballot that everybody has promised to take part in, if it is open."""
+        """Return the view of the highest promised ballot, if its primary has opened it."""
         highest = max(state.promised for state in states.values())
-        for place, state in states.items():
+        for index, state in states.items():
             is_open = state.members == state.former
             if state.is_primary and state.votes and state.ballot == highest and is_open:
-                return _view(place, state)
+                return _view(index, state)
         return None
 
     def _is_founded(self, states: dict[int, State]) -> Plan[bool]:
-        """Nothing is promised before all databases know the members of a new log."""
+        """Bootstrap a new log. No ballot is promised until all databases know its members."""
         if any(state.promised for state in states.values()):
             return True
         members = ids(states.values())
         if len(members) < len(self._databases):
             return False
-        answers = yield Ask([(each, Found(members)) for each in self._databases])
-        return all(answers)
+        responses = yield Ask([(index, Found(members)) for index in self._databases])
+        return all(responses)
 
-    def _begin(self, back: frozenset[str], change: frozenset[str]) -> Plan[None]:
-        """Begin a ballot, and take in those that are `back`."""
+    def _begin(self, restarted: frozenset[str], change: frozenset[str]) -> Plan[None]:
+        """Start a new ballot that readmits the members whose nonces are in `restarted`."""
         self._highest += 1
         ballot = self._highest
-        asked = [each for each in self._databases if each not in self._unverified]
-        answers = yield Ask([(each, Promise(ballot)) for each in asked], self.suffice, True)
-        given = {each: state for each, state in zip(asked, answers, strict=True) if state}
-        if not given or not self.suffice(answers):
+        candidates = [index for index in self._databases if index not in self._unverified]
+        responses = yield Ask(
+            [(index, Promise(ballot)) for index in candidates], self.suffice, True
+        )
+        promises = {
+            index: state for index, state in zip(candidates, responses, strict=True) if state
+        }
+        if not promises or not self.suffice(responses):
             return
-        best = self.best(given)
-        members, former = given[best].members, given[best].former
-        if change and members == former:  # else a change that was not finished goes on
+        best = self.best(promises)
+        members, former = promises[best].members, promises[best].former
+        if change and members == former:  # otherwise an unfinished membership change continues
             members = change
-        (state,) = yield Ask([(best, Start(ballot, members, former, back))])
+        (state,) = yield Ask([(best, Start(ballot, members, former, restarted))])
         if state is None:
             return
         view = _view(best, state)
-        others = [each for each in self._databases if each != best]
+        others = [index for index in self._databases if index != best]
         joined = yield from self.bring(view, others, 0, members | former)
         if members != former:
             if not self.may_open({view.id, *ids(joined)}, members, former):
@@ -396,45 +411,51 @@ class Proposer:
                 return
         self.view = view
 
-    def best(self, given: dict[int, State]) -> int:
-        """The one that has all that stands: of the highest ballot the longest log."""
+    def best(self, promises: dict[int, State]) -> int:
+        """Return the database with the highest ballot's longest log: it has all chosen slots."""
         failed = self._failed.primary if self._failed is not None else None
-        return max(given, key=lambda each: (given[each].ballot, given[each].last, each != failed))
+        return max(
+            promises,
+            key=lambda index: (promises[index].ballot, promises[index].last, index != failed),
+        )
 
     def may_open(
         self, joined: Collection[str], members: frozenset[str], former: frozenset[str]
     ) -> bool:
-        """A majority of the former members knows the new ones, so that none elects without them."""
+        """Return whether majorities of both the old and the new members have joined the ballot.
+
+        After that, the old members cannot elect a primary without the new ones.
+        """
         return is_majority(joined, members, former)
 
     def bring_all(self, view: View, last: int = 0) -> Plan[list[Held]]:
-        """Let every member join that lacks something."""
+        """Bring every lagging member up to date."""
         return self.bring(view, self._others(view), max(last, view.known))
 
     def bring(
         self, view: View, databases: Sequence[int], last: int, members: frozenset[str] = frozenset()
     ) -> Plan[list[Held]]:
-        """Let those join that lack something up to `last`; returns how much they have then."""
+        """Make databases that lack slots up to `last` join the ballot; return their positions."""
         members = members or view.members
 
-        def suffice(answers: Answers) -> bool:
-            return is_majority({view.id, *ids(answers)}, members)
+        def suffice(responses: Answers) -> bool:
+            return is_majority({view.id, *ids(responses)}, members)
 
-        states = yield Ask([(each, Look()) for each in databases], suffice, True)
+        states = yield Ask([(index, Look()) for index in databases], suffice, True)
         held, behind = [], []
-        for each, state in zip(databases, states, strict=True):
+        for index, state in zip(databases, states, strict=True):
             if state is None or state.id not in members or state.promised > view.ballot:
                 continue
             if state.votes and state.ballot == view.ballot and state.last >= last:
                 held.append(Held(state.id, state.ballot, state.last))
             elif state.votes or state.nonce in view.admits:
-                behind.append((each, Join(view.ballot, view.primary)))
-        answers = yield Ask(behind, lambda answers: suffice([*held, *answers]))
-        return [*held, *(each for each in answers if each is not None)]
+                behind.append((index, Join(view.ballot, view.primary)))
+        responses = yield Ask(behind, lambda responses: suffice([*held, *responses]))
+        return [*held, *(index for index in responses if index is not None)]
 
 
 class Trusting(Proposer):
-    """Of a person who says that databases were restored, and that they are to go on as they are."""
+    """The proposer for `syncpoint log restored`, which trusts restored databases as they are."""
 
     def is_believable(self, database: int, states: dict[int, State]) -> bool:
         return not states[database].votes

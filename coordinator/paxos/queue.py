@@ -1,4 +1,4 @@
-"""Steps that wait for one another's disk: what queues during a request shares the next one."""
+"""Group commit: transactions that queue during one request share the next one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STEPS_MOST = 200
 
 
 class Queue:
-    """Hands steps on to `perform`, many at a time. Each decides for itself."""
+    """Passes queued transactions to `perform` in batches. Each is evaluated separately."""
 
     def __init__(
         self, perform: Callable[[Sequence[Conditional]], Awaitable[Sequence[Performed]]]
@@ -24,17 +24,19 @@ class Queue:
         self._waiting: deque[tuple[Conditional, asyncio.Future[Performed]]] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    async def submit(self, step: Conditional) -> Performed:
-        """Raises `LogUnavailable`, and what else `perform` raises."""
+    async def submit(self, txn: Conditional) -> Performed:
+        """Queue a transaction and return its result. Raises `LogUnavailable` and `perform`'s
+        errors.
+        """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Performed] = loop.create_future()
-        self._waiting.append((step, future))
+        self._waiting.append((txn, future))
         if self._task is None:
             self._task = loop.create_task(self._run())
         return await future
 
     async def close(self) -> None:
-        """Wait for the request under way; the others fail."""
+        """Fail the queued transactions, and wait for the batch in progress."""
         for _, future in self._waiting:
             if not future.done():
                 future.set_exception(LogUnavailable("the log was closed"))
@@ -45,55 +47,59 @@ class Queue:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                part = self._next()
-                if not part:
+                batch = self._next()
+                if not batch:
                     continue
                 try:
-                    answers = await self._perform([step for step, _ in part])
+                    results = await self._perform([txn for txn, _ in batch])
                 except (LogUnavailable, ConfigurationError) as error:
-                    for _, future in part:
-                        if not future.done():  # each caller adds its traceback to its own
-                            own = type(error)(str(error))
-                            own.__cause__ = error
-                            future.set_exception(own)
+                    for _, future in batch:
+                        if (
+                            not future.done()
+                        ):  # each caller needs its own exception for its traceback
+                            copy = type(error)(str(error))
+                            copy.__cause__ = error
+                            future.set_exception(copy)
                     continue
                 except Exception as error:
-                    for _, future in part:
+                    for _, future in batch:
                         if not future.done():
                             future.set_exception(error)
                     continue
-                for (_, future), answer in zip(part, answers, strict=True):
+                for (_, future), result in zip(batch, results, strict=True):
                     if not future.done():
-                        future.set_result(answer)
+                        future.set_result(result)
         finally:
             self._task = None
 
     def _next(self) -> list[tuple[Conditional, asyncio.Future[Performed]]]:
-        """The next steps that go together. One that shows a range is done alone, if it writes too:
-        it would show what stood before the others.
+        """Remove the next batch from the queue.
+
+        A transaction that both writes and reads a range runs alone, because the range would not
+        reflect the earlier transactions of its batch.
         """
-        part: list[tuple[Conditional, asyncio.Future[Performed]]] = []
+        batch: list[tuple[Conditional, asyncio.Future[Performed]]] = []
         size = 0
-        while self._waiting and len(part) < STEPS_MOST:
-            step, future = self._waiting[0]
+        while self._waiting and len(batch) < STEPS_MOST:
+            txn, future = self._waiting[0]
             if future.done():
                 self._waiting.popleft()
                 continue
-            found = touched(step)
-            is_alone = found.writes and bool(found.shown)
-            size += _size(step)
-            if part and (is_alone or size > BYTES_MOST):
+            access = touched(txn)
+            is_exclusive = access.writes and bool(access.shown)
+            size += _size(txn)
+            if batch and (is_exclusive or size > BYTES_MOST):
                 break
-            part.append(self._waiting.popleft())
-            if is_alone:
+            batch.append(self._waiting.popleft())
+            if is_exclusive:
                 break
-        return part
+        return batch
 
 
-def _size(step: Conditional) -> int:
-    """About the bytes that it may write."""
+def _size(txn: Conditional) -> int:
+    """Estimate the number of bytes that a transaction may write."""
     total = 0
-    for operation in (*step.then, *step.otherwise):
+    for operation in (*txn.then, *txn.otherwise):
         match operation:
             case Conditional():
                 total += _size(operation)

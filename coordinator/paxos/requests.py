@@ -1,10 +1,10 @@
-"""What a process asks of one database, and what that answers, as plain values. Pure.
+"""The requests that a proposer sends to an acceptor database, and their responses. No I/O.
 
-Each request is one transaction there. None is the answer of a database that may not do it.
+Each request is one database transaction. A response of None means that the acceptor rejected it.
 
-The log is a sequence of slots, counted from 1. Each one is a step that wrote some keys, so the
-newest row of a key is what stands. A ballot is a time in which one database, its primary, gives out
-the slots; the others take them over from it.
+The log is a sequence of slots, numbered from 1. Each slot holds the writes of one store
+transaction, so the newest row of a key is its current value. During a ballot one database, the
+primary, assigns the slots, and the others replicate them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """The database `id` has the log of this ballot up to `last`."""
+    """A position in the log: the database `id` has the log of `ballot` up to slot `last`."""
 
     id: str
     ballot: int
@@ -24,16 +24,20 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 class State(msgspec.Struct, frozen=True, array_like=True):
-    """A database as it shows itself.
+    """The state that an acceptor database reports.
 
-    It has `promised` to take part in no lower ballot, and has the log of `ballot` up to `last`. It
-    knows that a majority has it up to `chosen`, and has dropped deletions up to `trimmed`.
-
-    The `members` are the databases that count; `former` are others while they are being replaced.
-
-    After a restart or a restore it does not vote, and has a new `nonce`: it may have forgotten some
-    of that. A primary `admits` those that its ballot takes in again. `notes` are the highest
-    positions that the members are known to have had.
+    Attributes:
+        promised: The acceptor takes part in no lower ballot.
+        ballot: The ballot whose log it has.
+        last: The last slot that it has.
+        chosen: The slot up to which it knows that a majority has the log.
+        trimmed: The slot up to which it has purged tombstones.
+        members: The ids of the databases that count towards a quorum.
+        former: The previous members during a membership change; otherwise equal to `members`.
+        admits: On a primary, the nonces of the restarted acceptors that its ballot readmits.
+        votes: False after a restart or restore, which may have lost some of this state.
+        nonce: A random value that changes with every restart or restore.
+        notes: The highest position that each member is known to have had.
     """
 
     id: str
@@ -52,7 +56,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a slot wrote under a key, in hexadecimal digits; None is deleted."""
+    """One write in a slot. Key and value are hexadecimal; a value of None is a tombstone."""
 
     key: str
     slot: int
@@ -61,8 +65,10 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The log above `known` up to `last`, of a primary that has dropped deletions up to
-    `trimmed`; and what the work has answered.
+    """The response to `Append`: the rows of the slots after `known` up to `last`.
+
+    `trimmed` is the slot up to which the primary has purged tombstones. `result` is the result of
+    the request's `work`.
     """
 
     known: int
@@ -73,24 +79,24 @@ class Written(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What was read at the primary, when its log went up to `last`."""
+    """The response to `PrimaryRead`, taken when the primary's log ended at slot `last`."""
 
     last: int
     answer: Any
 
 
 class Look(msgspec.Struct, frozen=True):
-    """Answered by its `State`. A restart or a restore since the last one is noted there."""
+    """Request the `AcceptorState`. The acceptor records any restart or restore that it detects."""
 
 
 class Found(msgspec.Struct, frozen=True):
-    """Be a member of a new log. True if it is one of these."""
+    """Initialize the members of a new log. The response is True if the log has these members."""
 
     members: frozenset[str]
 
 
 class Believe(msgspec.Struct, frozen=True):
-    """Vote again after the crash that drew this nonce: nothing was lost."""
+    """Vote again after the restart that generated `nonce`, because no data was lost."""
 
     nonce: str
 
@@ -98,20 +104,20 @@ class Believe(msgspec.Struct, frozen=True):
 class Verify(msgspec.Struct, frozen=True):
     """Stop voting and record the loss if the log ends below a position that it once had.
 
-    The response is the `State`.
+    The response is the `AcceptorState`.
     """
 
     held: Held
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """Take part in no lower ballot; answered by the `State` once for each ballot."""
+    """Take part in no lower ballot. The response is the `AcceptorState`, once for each ballot."""
 
     ballot: int
 
 
 class Start(msgspec.Struct, frozen=True):
-    """Be the primary of a ballot that was promised, with the log as it is. Answers the `State`."""
+    """Become the primary of a promised ballot, keeping the log. The response is the state."""
 
     ballot: int
     members: frozenset[str]
@@ -120,22 +126,22 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Open(msgspec.Struct, frozen=True):
-    """Enough databases have joined: the new members count alone from now on."""
+    """Complete a membership change: enough databases have joined, so only the new members count."""
 
     ballot: int
 
 
 class Join(msgspec.Struct, frozen=True):
-    """Take over the log of a ballot from its primary. Answers `Held`."""
+    """Copy the log of a ballot from its primary. The response is a `LogPosition`."""
 
     ballot: int
     primary: int
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Do the work at the primary, and answer it with the log above `known`, as `Written`.
+    """Execute `work` at the primary. The response is an `AppendResult`.
 
-    A primary whose log ends below `known` has lost data, and refuses.
+    A primary whose log ends below `known` has lost data, and rejects the request.
     """
 
     ballot: int
@@ -145,7 +151,7 @@ class Append(msgspec.Struct, frozen=True):
 
 
 class Accept(msgspec.Struct, frozen=True):
-    """Take over what the primary has written. Answers `Held`."""
+    """Replicate rows that the primary has written. The response is a `LogPosition`."""
 
     ballot: int
     written: Written
@@ -153,14 +159,14 @@ class Accept(msgspec.Struct, frozen=True):
 
 
 class Read(msgspec.Struct, frozen=True):
-    """Answered by the primary with `Seen`."""
+    """Execute read-only `work` at the primary. The response is a `ReadResult`."""
 
     ballot: int
     work: Any
 
 
 class Confirm(msgspec.Struct, frozen=True):
-    """Answers `Held`, if no later ballot was promised."""
+    """Confirm that no later ballot was promised. The response is a `LogPosition`."""
 
     ballot: int
 

@@ -1,12 +1,12 @@
-"""The SQL of one database of the log: its tables, and each request as text. Pure.
+"""The SQL of one acceptor database: its tables, and a script for each request. No I/O.
 
-Whatever changes the log first locks the one row of `acceptor`, and looks in a later statement:
-one that locks and looks at once would see what stood before it waited.
+A script that changes the log first locks the single row of `acceptor`, and reads in a later
+statement. A statement that did both would see the snapshot from before it waited for the lock.
 
-A database votes as long as `since_crash` says so. A crash, a promotion or a restored base backup
-empties that table. Other copies keep its row, so the row's nonce ends with the incarnation in which
-it was written, and every request compares it: behind a pooler, the server can change between any
-two transactions.
+A database votes as long as the unlogged table `since_crash` says so. A crash, a promotion or a
+restored base backup empties that table. Other kinds of copy keep its row, so the row's nonce ends
+with the incarnation in which it was written. Every request compares it, because behind a pooler the
+server can change between any two transactions.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE
 
 
 def creation(schema: str, role: str = "") -> str:
-    """The script that makes the tables of one database, and lets a role use them."""
+    """Return the script that creates the tables of one database and grants `role` access."""
     return _CREATE.format(schema=schema) + grants(schema, role)
 
 
@@ -94,15 +94,15 @@ def grants(schema: str, role: str) -> str:
 
 LOCK_SECONDS = 1
 TRIMMED_AT_ONCE = 2_000
-"""Slots, so that nobody waits long meanwhile."""
+"""Slots per trim, which bounds how long it blocks writers."""
 TRIMMED_ROWS = 5_000
 """Rows after which trimming stops at the end of their slot: one slot can have a thousand."""
 KEPT = 100_000
-"""For so many slots deletions are kept, and a database that was away need not be copied whole."""
+"""Tombstones are kept this long, so that a database that was down needs no full copy."""
 PAGE = 5_000
-"""Rows that are copied at a time."""
+"""Rows per page when the log is copied."""
 COPY_IDLE_SECONDS = 20
-"""A database that joins waits meanwhile for a page of the other one, and the other way round."""
+"""Idle timeout during a copy, in which each of the two databases waits for the other."""
 
 _KEEP_HIGHEST = (
     "ON CONFLICT (id) DO UPDATE SET ballot = excluded.ballot, last = excluded.last "
@@ -125,7 +125,7 @@ def _is_current(row: str) -> str:
 
 
 class Statements:
-    """The texts for one schema."""
+    """Builds the SQL scripts of an acceptor for one schema."""
 
     def __init__(self, schema: str) -> None:
         self._schema = schema
@@ -148,7 +148,7 @@ class Statements:
     # Ballots.
 
     def look(self) -> str:
-        """The state, and the notes. Whatever ended since the last look empties the vote."""
+        """Select the state and notes, after revoking the vote if the incarnation has changed."""
         return (
             f"INSERT INTO {self._schema}.since_crash AS former (votes, nonce, server, home) "
             f"SELECT false, {self._new_nonce}, system_identifier, '{self._schema}.since_crash'"
@@ -159,10 +159,10 @@ class Statements:
         )
 
     def found(self, members: Collection[str]) -> str:
-        table, wanted = f"{self._schema}.acceptor", _texts(members)
+        table, member_array = f"{self._schema}.acceptor", _texts(members)
         return (
-            f"{self._begin}UPDATE {table} SET members = {wanted}, former = {wanted} "
-            f"WHERE members = '{{}}'; SELECT members = {wanted} FROM {table}; {COMMIT}"
+            f"{self._begin}UPDATE {table} SET members = {member_array}, former = {member_array} "
+            f"WHERE members = '{{}}'; SELECT members = {member_array} FROM {table}; {COMMIT}"
         )
 
     def believe(self, nonce: str) -> str:
@@ -173,14 +173,15 @@ class Statements:
             f"{self._state} WHERE nonce = '{nonce}'; {COMMIT}"
         )
 
-    def verify(self, held: Held) -> str:
-        """Return the script that revokes the vote of a member below `held`, and reads its state."""
+    def verify(self, position: Held) -> str:
+        """Revoke the vote of a member whose log ends below `position`, and select its state."""
         return (
             f"{self._begin}WITH stale AS MATERIALIZED (SELECT id FROM {self._schema}.acceptor "
-            f"WHERE id = '{held.id}' AND (ballot, last) < ({held.ballot}, {held.last}) "
+            f"WHERE id = '{position.id}' AND (ballot, last) < ({position.ballot}, {position.last}) "
             f"FOR UPDATE), revoked AS (UPDATE {self._schema}.since_crash SET votes = false, "
             f"nonce = {self._new_nonce} FROM stale) "
-            f"INSERT INTO {self._schema}.peer AS former SELECT id, {held.ballot}, {held.last} "
+            f"INSERT INTO {self._schema}.peer AS former SELECT id, {position.ballot}, "
+            f"{position.last} "
             f"FROM stale {_KEEP_HIGHEST}{self._state}; {self._notes}; {COMMIT}"
         )
 
@@ -199,7 +200,7 @@ class Statements:
         return self._changed("former = members", is_primary)
 
     def _changed(self, change: str, condition: str) -> str:
-        """Answers the state if the condition held."""
+        """Update the acceptor row and select the new state, if `condition` holds and it votes."""
         return (
             f"{self._begin}WITH changed AS (UPDATE {self._schema}.acceptor SET {change} "
             f"WHERE {condition} AND {self._votes} RETURNING *) "
@@ -209,13 +210,13 @@ class Statements:
     # The log.
 
     def register(self, append: Append, compares: Sequence[Compare], rows: Sequence[New]) -> str:
-        """Write-once keys in one message: nearly all that is written.
+        """Insert write-once keys in one round trip. Nearly all writes are of this kind.
 
-        Answers the slot, unless this is no primary; the slot again with the keys that were new,
-        unless a comparison does not hold; and what is above `known` besides.
+        The script has three results: the slot, unless this is not the primary; the slot with each
+        inserted key, unless a comparison fails; and the other rows after slot `known`.
         """
         entry = f"{self._schema}.entry"
-        conditions = " AND ".join(holds(self._standing, each) for each in compares)
+        conditions = " AND ".join(holds(self._standing, compare) for compare in compares)
         return (
             f"{self._reserved(append, 1)}; "
             f"WITH step AS MATERIALIZED (SELECT last AS slot FROM {self._schema}.acceptor "
@@ -233,10 +234,10 @@ class Statements:
             f"{self._note(append.notes)}{COMMIT}"
         )
 
-    def reserve(self, append: Append, count: int, found: Touched | None) -> str:
-        """Begin an append: the last of its slots, and what stands. It holds the lock."""
-        looked = f"; {look(self._standing, found)}" if found else ""
-        return self._reserved(append, count, bounded()) + looked
+    def reserve(self, append: Append, count: int, access: Touched | None) -> str:
+        """Begin an append: lock the acceptor, reserve `count` slots and read the current rows."""
+        select = f"; {look(self._standing, access)}" if access else ""
+        return self._reserved(append, count, bounded()) + select
 
     def _reserved(self, append: Append, count: int, bound: str = "") -> str:
         return (
@@ -252,36 +253,36 @@ class Statements:
         )
 
     def append(self, append: Append, last: int, rows: Sequence[Row]) -> str:
-        """End it; answers what is above `known` and not among these rows."""
+        """Finish an append: select earlier rows after slot `known`, insert `rows` and commit."""
         return (
             f"{self._above(append)} AND slot <= {last}; "
             f"{self._insert(rows)}{self._note(append.notes)}{COMMIT}"
         )
 
     def accept(self, accept: Accept) -> str:
-        """Only slots above the last one are new: others may have been dropped since."""
+        """Replicate rows. Slots up to the acceptor's last are skipped: they may be trimmed."""
         ballot, written = accept.ballot, accept.written
-        may = (
+        may_accept = (
             f"promised <= {ballot} AND ballot = {ballot} AND {self._votes} "
             f"AND last >= {max(written.known, written.trimmed)}"
         )
-        condition = f", {self._schema}.acceptor WHERE {may} AND new.slot::bigint > last"
+        condition = f", {self._schema}.acceptor WHERE {may_accept} AND new.slot::bigint > last"
         return (
             f"{self._begin}SELECT 1 FROM {self._schema}.acceptor FOR UPDATE; "
             f"{self._insert(written.rows, condition)}"
             f"UPDATE {self._schema}.acceptor SET last = greatest(last, {written.last}), "
             f"chosen = greatest(chosen, {written.known}), former = members "
-            f"WHERE {may} RETURNING id, ballot, last; {self._note(accept.notes)}{COMMIT}"
+            f"WHERE {may_accept} RETURNING id, ballot, last; {self._note(accept.notes)}{COMMIT}"
         )
 
-    def read(self, ballot: int, found: Touched) -> str:
-        """One statement, so that all of it stood at one moment; row -3 has the last slot."""
+    def read(self, ballot: int, access: Touched) -> str:
+        """Read in one statement, and so from one snapshot. Row -3 has the last slot."""
         primary = (
             f"(SELECT -3, NULL, NULL, last, 0 FROM {self._schema}.acceptor "
             f"WHERE {self._is_primary(ballot)})"
         )
-        looked = look(self._standing, found)
-        return f"{looked} UNION ALL {primary}" if looked else primary
+        select = look(self._standing, access)
+        return f"{select} UNION ALL {primary}" if select else primary
 
     def confirm(self, ballot: int) -> str:
         return (
@@ -301,7 +302,7 @@ class Statements:
     def _insert(self, rows: Sequence[Row], condition: str = "") -> str:
         if not rows:
             return ""
-        columns = ((each.key, each.slot, each.created, each.value) for each in rows)
+        columns = ((row.key, row.slot, row.created, row.value) for row in rows)
         return (
             f"INSERT INTO {self._schema}.entry SELECT decode(new.key, 'hex'), new.slot::bigint, "
             "new.created::bigint, decode(new.value, 'hex') "
@@ -309,8 +310,8 @@ class Statements:
         )
 
     def _note(self, notes: Iterable[Held]) -> str:
-        """Remember what others have, to tell later whether they have lost some of it."""
-        rows = ", ".join(f"('{each.id}', {each.ballot}, {each.last})" for each in notes)
+        """Record the positions of other members, to detect later whether they have lost data."""
+        rows = ", ".join(f"('{note.id}', {note.ballot}, {note.last})" for note in notes)
         if not rows:
             return ""
         return (
@@ -321,21 +322,21 @@ class Statements:
     # Joining a ballot: the log is copied from its primary, in pages.
 
     def lock(self) -> str:
-        """At the database that is to join. It is free again when the copy is complete, or fails."""
+        """Lock the joining database until the copy completes or fails, and select its state."""
         return (
             f"{self._begin}{bounded(COPY_IDLE_SECONDS)}SELECT 1 FROM {self._schema}.acceptor "
             f"FOR UPDATE; {self._state}; {self._notes}"
         )
 
     def primary(self, ballot: int) -> str:
-        """At the primary, whose log is then read as it is now."""
+        """Open a snapshot of the primary's log to copy from, and select its state."""
         return (
             f"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; {bounded(COPY_IDLE_SECONDS)}"
             f"{self._state} WHERE ballot = {ballot} AND is_primary AND {self._votes}"
         )
 
     def page(self, slot: int, key: str) -> str:
-        """The rows that follow this one."""
+        """Select the page of rows that follows this slot and key."""
         return (
             f"SELECT encode(key, 'hex'), slot, created, encode(value, 'hex') "
             f"FROM {self._schema}.entry WHERE (slot, key) > ({slot}, decode('{key}', 'hex')) "
@@ -349,7 +350,7 @@ class Statements:
         return self._insert(rows) or "SELECT 1"
 
     def join(self, primary: State, *, is_whole: bool) -> str:
-        """End it."""
+        """Finish a copy: adopt the primary's ballot and position, vote again, and commit."""
         trimmed = f", trimmed = {primary.trimmed}, swept = {primary.trimmed}" if is_whole else ""
         return (
             f"UPDATE {self._schema}.acceptor SET ballot = {primary.ballot}, "
@@ -360,12 +361,12 @@ class Statements:
             f"UPDATE {self._schema}.since_crash SET votes = true; {COMMIT}"
         )
 
-    # Room.
+    # Garbage collection.
 
     def trim(self) -> str:
-        """Drop versions that a later one has replaced, and after some time deletions.
+        """Delete superseded row versions and expired tombstones.
 
-        Answers whether there is more to do.
+        The result is True if more remains to be trimmed.
         """
         entry = f"{self._schema}.entry"
         return (
@@ -376,8 +377,8 @@ class Statements:
             f"AS until FROM {self._schema}.acceptor), "
             f"newest AS (SELECT key, max(slot) AS slot FROM {entry}, part "
             "WHERE slot > swept AND slot <= until GROUP BY key), "
-            # By the rows' places, and by bounds that are single values: joined to anything, the
-            # whole table would be read.
+            # Delete by ctid and by scalar bounds. With a join, the planner would scan the whole
+            # table.
             f"replaced AS (DELETE FROM {entry} WHERE ctid = ANY(ARRAY(SELECT former.place "
             f"FROM newest, LATERAL (SELECT ctid AS place FROM {entry} WHERE key = newest.key "
             "AND slot < newest.slot OFFSET 0) AS former))), "
@@ -391,7 +392,7 @@ class Statements:
 
 
 class New(NamedTuple):
-    """What a `Register` writes, in hexadecimal digits."""
+    """The keys and values of a `PutIfAbsent`, in hexadecimal."""
 
     key: str
     value: str
@@ -400,5 +401,5 @@ class New(NamedTuple):
 
 
 def _texts(values: Collection[str]) -> str:
-    quoted_values = (f"'{each}'" for each in sorted(values))
+    quoted_values = (f"'{value}'" for value in sorted(values))
     return f"ARRAY[{', '.join(quoted_values)}]::text[]"

@@ -1,4 +1,4 @@
-"""Making the tables of a log in all of its databases."""
+"""Creation of a Paxos log's tables in all of its databases."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
 from syncpoint.coordinator.postgresql.session import Session, TryAgain
 
 
-async def make_tables(place: PaxosPlace, seconds: float, role: str = "") -> None:
-    """Where they are missing, and let a role use them.
+async def make_tables(url: PaxosPlace, seconds: float, role: str = "") -> None:
+    """Create the tables in each database that lacks them, and grant `role` access.
 
-    Raises `LogUnavailable` unless all databases answer, and `ConfigurationError`.
+    Raises `LogUnavailable` unless all databases respond, and `ConfigurationError`.
     """
-    await asyncio.gather(*(_make(each, seconds, role) for each in place.databases))
+    await asyncio.gather(*(_make(database, seconds, role) for database in url.databases))
 
 
-async def _make(place: PostgreSQLPlace, seconds: float, role: str) -> None:
+async def _make(url: PostgreSQLPlace, seconds: float, role: str) -> None:
     try:
-        session = await Session.open(place, seconds)
+        session = await Session.open(url, seconds)
     except LogUnavailable as error:
         raise LogUnavailable(f"to make a log, all its databases have to answer: {error}") from error
     try:
-        await state_of(session, place, seconds)
-        # To make what is there would hold up the log.
-        is_there = await find_table(session, place, seconds, "acceptor")
-        if is_there:
-            await check_ours(session, place, seconds, "acceptor", "since_crash")
-        script = grants(place.schema, role) if is_there else creation(place.schema, role)
+        await state_of(session, url, seconds)
+        # DDL on existing tables would block the log.
+        exists = await find_table(session, url, seconds, "acceptor")
+        if exists:
+            await check_ours(session, url, seconds, "acceptor", "since_crash")
+        script = grants(url.schema, role) if exists else creation(url.schema, role)
         if script:
-            await create(session, place, script, seconds)
+            await create(session, url, script, seconds)
     except TryAgain as error:
-        raise LogUnavailable(f"{place}: somebody else changes its tables") from error
+        raise LogUnavailable(f"{url}: another session is changing its tables") from error
     finally:
         session.close()

@@ -1,10 +1,11 @@
-"""PostgreSQL as a store of keys: the port `KeyStore` over one table.
+"""A key-value store in one PostgreSQL table.
 
-A step that writes takes two messages: the first one locks what is compared and reads it, the second
-one writes. Write-once records, which are nearly all, take a single one.
+A writing transaction takes two round trips: the first locks and reads the compared keys, and the
+second writes. Write-once records, which are nearly all writes, take one.
 
-Every step checks the server in its own transaction. With synchronous standbys every durable step,
-including a read, also waits until they have the rows that it found. See `continuity`.
+Every request verifies the server within its own database transaction. With synchronous standbys,
+every durable request, including a read, also waits until they have the rows that it found. See
+`continuity`.
 """
 
 from __future__ import annotations
@@ -43,35 +44,35 @@ from syncpoint.coordinator.stores.snapshot import Snapshot, Touched, deleted, to
 
 SESSIONS_MOST = 4
 IDLE_SECONDS = 30.0
-"""So long a session is kept that nobody needs; others may wait for it at a pooler."""
+"""Idle sessions are closed after this time, because other clients may be waiting at a pooler."""
 
 FindRestore = Callable[[Session, ServerState, float], Awaitable[str]]
 """Returns evidence that the session's server was restored, or an empty string; takes a timeout."""
 
 
 class _GuardFailed(Exception):
-    """The server must be identified again. The step has written nothing."""
+    """The server must be identified again. The transaction has written nothing."""
 
 
 class PostgreSQL(RetryingStore):
-    """The port `KeyStore`.
+    """A `KeyValueStore` in a PostgreSQL database.
 
     Args:
-        place: The database and schema.
-        lasting: False for heartbeats and inspection: requests wait for neither the disk nor a
+        url: The database and schema.
+        durable: False for heartbeats and inspection: requests wait for neither the disk nor a
             standby, and may return rows that a failover loses.
         request_seconds: How long a request is retried.
-        records: The keys of decision records, by which an older copy is recognised.
-        continuity: That of another open client, so that both reject the same servers.
+        records: The keys of decision records, by which a restored server is detected.
+        continuity: The checker of another open client, so that both reject the same servers.
         find_restore: Called before a restarted or replaced server receives any request.
     """
 
     limits = Limits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
-    """It has none that a log would meet; a step should not take long."""
+    """PostgreSQL's own limits are far higher; these keep transactions short."""
 
     def __init__(
         self,
-        place: PostgreSQLPlace,
+        url: PostgreSQLPlace,
         *,
         lasting: bool = True,
         request_seconds: float | None = None,
@@ -80,9 +81,9 @@ class PostgreSQL(RetryingStore):
         find_restore: FindRestore | None = None,
     ) -> None:
         super().__init__(request_seconds)
-        self.place = place
-        self.statements = Statements(place.schema, lasting=lasting)
-        self.continuity = continuity or Continuity(place, records)
+        self.place = url
+        self.statements = Statements(url.schema, lasting=lasting)
+        self.continuity = continuity or Continuity(url, records)
         self._lasting = lasting
         self._find_restore = find_restore
         self._idle: list[Session] = []
@@ -111,14 +112,14 @@ class PostgreSQL(RetryingStore):
     def _goes_on(self) -> bool:
         return self._is_open
 
-    async def _attempt(self, step: Conditional, seconds: float) -> Performed:
-        give_up = asyncio.get_running_loop().time() + seconds
+    async def _attempt(self, txn: Conditional, seconds: float) -> Performed:
+        deadline = asyncio.get_running_loop().time() + seconds
         async with self._turns:
             session = await self._session(seconds)
             while True:
-                left = give_up - asyncio.get_running_loop().time()
+                remaining = deadline - asyncio.get_running_loop().time()
                 try:
-                    done = await self._do_guarded(session, step, max(left, 0.001))
+                    result = await self._do_guarded(session, txn, max(remaining, 0.001))
                 except LockTimeout:
                     self._give_back(session)
                     raise KeysLocked(
@@ -126,83 +127,93 @@ class PostgreSQL(RetryingStore):
                         "transaction has locked the log's table or a key in it; see pg_locks"
                     ) from None
                 except TryAgain:
-                    if left <= 0:
+                    if remaining <= 0:
                         self._give_back(session)
-                        raise LogUnavailable(f"{self.place}: others were always faster") from None
+                        raise LogUnavailable(
+                            f"{self.place}: repeated conflicts with concurrent writers"
+                        ) from None
                 except BaseException:
-                    session.is_usable = False  # a step may be half done
+                    session.is_usable = False  # its transaction may still be open
                     self._give_back(session)
                     raise
                 else:
                     self._give_back(session)
-                    return done
+                    return result
 
-    async def _do_guarded(self, session: Session, step: Conditional, seconds: float) -> Performed:
+    async def _do_guarded(self, session: Session, txn: Conditional, seconds: float) -> Performed:
         try:
-            return await self._do(session, step, seconds)
+            return await self._do(session, txn, seconds)
         except _GuardFailed:
             await self._recognise(session, seconds)
             raise TryAgain from None
 
-    async def _do(self, session: Session, step: Conditional, seconds: float) -> Performed:
-        if step.compares and step.then and all(isinstance(each, Register) for each in step.then):
-            done = await self._register(session, step, seconds)
-            if done is not None:
-                return done
-        gone = deleted(step)
-        if gone:
-            message = self.statements.delete(step.compares, gone, self.continuity.guard())
+    async def _do(self, session: Session, txn: Conditional, seconds: float) -> Performed:
+        if (
+            txn.compares
+            and txn.then
+            and all(isinstance(operation, Register) for operation in txn.then)
+        ):
+            result = await self._register(session, txn, seconds)
+            if result is not None:
+                return result
+        deletions = deleted(txn)
+        if deletions:
+            message = self.statements.delete(txn.compares, deletions, self.continuity.guard())
             results, _ = await self._commit(session, message, self._epilogue(), seconds)
-            if results[-1] == [(len(gone),)]:
-                return Performed(True, (Performed(True, (Deleted(1),)),) * len(gone))
-        found = touched(step)
-        if found.writes:
-            return await self._write(session, step, found, seconds)
-        message = self.statements.look(found, self.continuity.guard())
+            if results[-1] == [(len(deletions),)]:
+                return Performed(True, (Performed(True, (Deleted(1),)),) * len(deletions))
+        access = touched(txn)
+        if access.writes:
+            return await self._write(session, txn, access, seconds)
+        message = self.statements.look(access, self.continuity.guard())
         results, _ = await self._commit(session, message, self._epilogue(), seconds)
         *_, ((is_same_server,),), rows = results
         if not is_same_server:
             raise _GuardFailed
-        snapshot = snapshot_of(found, rows)
+        snapshot = snapshot_of(access, rows)
         if self._lasting:
             self.continuity.note_read(snapshot.pairs.values())
-        return snapshot.perform(step, 0)
+        return snapshot.perform(txn, 0)
 
     async def _write(
-        self, session: Session, step: Conditional, found: Touched, seconds: float
+        self, session: Session, txn: Conditional, access: Touched, seconds: float
     ) -> Performed:
         # The epilogue must match the guard, though another request may accept a server meanwhile.
-        message, epilogue = self.statements.hold(found, self.continuity.guard()), self._epilogue()
+        message, epilogue = self.statements.hold(access, self.continuity.guard()), self._epilogue()
         *_, ((is_same_server, revision),), rows = await session.ask(message, seconds)
         if not is_same_server:
             await session.ask("ROLLBACK", seconds)
             raise _GuardFailed
-        snapshot = snapshot_of(found, rows)
-        former = dict(snapshot.pairs)
-        done = snapshot.perform(step, revision)
-        message = self.statements.change(snapshot.changed, former)
+        snapshot = snapshot_of(access, rows)
+        previous = dict(snapshot.pairs)
+        result = snapshot.perform(txn, revision)
+        message = self.statements.change(snapshot.changed, previous)
         _, wal_position = await self._commit(session, message, epilogue, seconds)
         if self._lasting and message:  # a commit without changes is not flushed
-            stored = (key for key, pair in snapshot.changed.items() if pair and key not in former)
+            stored = (key for key, pair in snapshot.changed.items() if pair and key not in previous)
             self.continuity.note_write(revision, wal_position, stored)
-        return done
+        return result
 
     async def _register(
-        self, session: Session, step: Conditional, seconds: float
+        self, session: Session, txn: Conditional, seconds: float
     ) -> Performed | None:
-        """None if a comparison does not hold, and the other side is to be looked at."""
-        new = [each for each in step.then if isinstance(each, Register)]
-        message = self.statements.register(step.compares, new, self.continuity.guard())
+        """Insert write-once keys. Return None if a comparison fails, so `otherwise` must run."""
+        puts = [operation for operation in txn.then if isinstance(operation, Register)]
+        message = self.statements.register(txn.compares, puts, self.continuity.guard())
         (*_, rows), wal_position = await self._commit(session, message, self._epilogue(), seconds)
         if not rows:
             return None
         revision = rows[0][0]
-        made = {bytes.fromhex(key) for _, key in rows if key is not None}
-        if self._lasting and made:
-            self.continuity.note_write(revision, wal_position, made)
-        yes = Performed(True, (Written(),))
-        no = Performed(False, ())
-        return Performed(True, tuple(yes if each.key in made else no for each in new), revision)
+        inserted = {bytes.fromhex(key) for _, key in rows if key is not None}
+        if self._lasting and inserted:
+            self.continuity.note_write(revision, wal_position, inserted)
+        created = Performed(True, (Written(),))
+        existed = Performed(False, ())
+        return Performed(
+            True,
+            tuple(created if operation.key in inserted else existed for operation in puts),
+            revision,
+        )
 
     def _epilogue(self) -> str:
         return self.continuity.epilogue() if self._lasting else f"SELECT 0; {COMMIT}"
@@ -210,7 +221,7 @@ class PostgreSQL(RetryingStore):
     async def _commit(
         self, session: Session, message: str, epilogue: str, seconds: float
     ) -> tuple[list[Rows], int]:
-        """End a step. Return the results of `message` and the WAL position before the commit."""
+        """Send `message` and commit. Return its results and the WAL position before the commit."""
         try:
             *results, ((wal_position, *_),) = await session.ask(message + epilogue, seconds)
         except LogUnavailable as error:
@@ -237,7 +248,9 @@ class PostgreSQL(RetryingStore):
         return session
 
     def _give_back(self, session: Session) -> None:
-        """Keep it if it can be used, and close the one that nobody has needed for long."""
+        """Return a usable session to the pool, and close the oldest one if it has been idle too
+        long.
+        """
         now = asyncio.get_running_loop().time()
         if session.is_usable and self._is_open:
             session.used_at = now
@@ -264,8 +277,8 @@ class PostgreSQL(RetryingStore):
             f"{self.continuity.completeness()}"
         )
         ((row,),) = await session.ask(query, seconds)
-        life, synchronous, may_read_wal, may_emit_message, complete = row
-        _check_same_postmaster(self.place, state.home.life, life)
+        incarnation, synchronous, may_read_wal, may_emit_message, complete = row
+        _check_same_postmaster(self.place, state.home.life, incarnation)
         self.continuity.accept(
             state,
             loss=restore or ("" if complete else "writes that it had acknowledged are missing"),
@@ -275,43 +288,44 @@ class PostgreSQL(RetryingStore):
         )
 
 
-def _check_same_postmaster(place: PostgreSQLPlace, expected: int, life: int) -> None:
+def _check_same_postmaster(url: PostgreSQLPlace, expected: int, incarnation: int) -> None:
     """A pooler may send the queries that identify a server to different servers."""
-    if life != expected:
-        raise LogUnavailable(f"{place} switched to another server while it was being identified")
+    if incarnation != expected:
+        raise LogUnavailable(f"{url} switched to another server while it was being identified")
 
 
-async def state_of(session: Session, place: PostgreSQLPlace, seconds: float) -> ServerState:
-    """Raises `ConfigurationError` and `LogUnavailable` for one that cannot hold a log."""
-    ((answer,),) = await session.ask(_STATE, seconds)
-    system, in_recovery, version, database, life = answer
+async def state_of(session: Session, url: PostgreSQLPlace, seconds: float) -> ServerState:
+    """Return the server's identity.
+
+    Raises `ConfigurationError` or `LogUnavailable` if the server cannot hold a log.
+    """
+    ((row,),) = await session.ask(_STATE, seconds)
+    system, in_recovery, version, database, incarnation = row
     if in_recovery:
         raise LogUnavailable(
-            f"{place} is a standby, and takes no decisions: name the primary in the log's URL, or "
+            f"{url} is a standby, and takes no decisions: name the primary in the log's URL, or "
             "all hosts"
         )
     if version < _VERSION_LEAST:
-        raise ConfigurationError(
-            f"{place} is PostgreSQL {version // 10000}: a log needs 13 or later"
-        )
+        raise ConfigurationError(f"{url} is PostgreSQL {version // 10000}: a log needs 13 or later")
     try:
-        (((timeline, timeline_life),),) = await session.ask(_TIMELINE, seconds)
+        (((timeline, timeline_incarnation),),) = await session.ask(_TIMELINE, seconds)
     except (LogUnavailable, ConfigurationError):
         timeline = 0  # Amazon Aurora has none
     else:
-        _check_same_postmaster(place, life, timeline_life)
-    table = f"{place.schema}.log"
+        _check_same_postmaster(url, incarnation, timeline_incarnation)
+    table = f"{url.schema}.log"
     may_write = (
-        f"has_schema_privilege('{place.schema}', 'USAGE') "
+        f"has_schema_privilege('{url.schema}', 'USAGE') "
         f"AND has_table_privilege('{table}', 'SELECT') "
         f"AND has_table_privilege('{table}', 'INSERT') "
-        f"AND has_sequence_privilege('{place.schema}.revision', 'USAGE') "
+        f"AND has_sequence_privilege('{url.schema}.revision', 'USAGE') "
         f"AND EXISTS (SELECT FROM pg_proc WHERE proname = '{RECORD}' "
-        f"AND pronamespace = '{place.schema}'::regnamespace "
+        f"AND pronamespace = '{url.schema}'::regnamespace "
         "AND has_function_privilege(pg_proc.oid, 'EXECUTE'))"
     )
-    home = Home(f"postgresql:{system}:{database}", life, may_write, table)
-    return ServerState(system, timeline, version, place.lossless, home)
+    location = Home(f"postgresql:{system}:{database}", incarnation, may_write, table)
+    return ServerState(system, timeline, version, url.lossless, location)
 
 
 _VERSION_LEAST = 130000
@@ -331,51 +345,51 @@ _MAY_EMIT_MESSAGE = (
 
 
 async def find_table(
-    session: Session, place: PostgreSQLPlace, seconds: float, name: str = "log"
+    session: Session, url: PostgreSQLPlace, seconds: float, name: str = "log"
 ) -> bool:
-    """Whether a table of the log is there."""
-    (((table,),),) = await session.ask(f"SELECT to_regclass('{place.schema}.{name}')", seconds)
+    """Return whether the log's schema has a table with this name."""
+    (((table,),),) = await session.ask(f"SELECT to_regclass('{url.schema}.{name}')", seconds)
     return table is not None
 
 
 async def check_ours(
-    session: Session, place: PostgreSQLPlace, seconds: float, name: str, beside: str
+    session: Session, url: PostgreSQLPlace, seconds: float, name: str, companion: str
 ) -> None:
-    """Raise `ConfigurationError` for a table of this name that has not what a log has beside it."""
-    if not await find_table(session, place, seconds, beside):
+    """Raise `ConfigurationError` if table `name` lacks its `companion`, and so is not the log's."""
+    if not await find_table(session, url, seconds, companion):
         raise ConfigurationError(
-            f"{place} has a table {place.schema}.{name} of something else: name another schema in "
-            "the log's URL, such as ?schema=syncpoint_log"
+            f"{url} has an unrelated table {url.schema}.{name}: name another schema in the "
+            "log's URL, such as ?schema=syncpoint_log"
         )
 
 
-async def create(session: Session, place: PostgreSQLPlace, script: str, seconds: float) -> None:
-    """Run what makes the tables, unless they are there. Two may do it at a time.
+async def create(session: Session, url: PostgreSQLPlace, script: str, seconds: float) -> None:
+    """Run a script that creates missing tables. An advisory lock serializes concurrent callers.
 
-    Raises `ConfigurationError` if this role may not.
+    Raises `ConfigurationError` if the role lacks the privileges.
     """
-    alone = "SELECT pg_advisory_xact_lock(hashtext('syncpoint log create'))"
+    lock = "SELECT pg_advisory_xact_lock(hashtext('syncpoint log create'))"
     try:
-        await session.ask(f"{BEGIN}{alone}; {script} COMMIT", seconds)
+        await session.ask(f"{BEGIN}{lock}; {script} COMMIT", seconds)
     except ConfigurationError as error:
         raise ConfigurationError(
-            f"{place} has no decision log yet, and this role may not make one: let a role that may "
-            "run `syncpoint log create`, or what `syncpoint log create --sql` prints"
+            f"{url} has no decision log yet, and this role may not create one: as a privileged "
+            "role, run `syncpoint log create` or the output of `syncpoint log create --sql`"
         ) from error
 
 
-async def _make_tables(session: Session, place: PostgreSQLPlace, seconds: float) -> None:
-    """If there are none, and this role may."""
-    if await find_table(session, place, seconds):
-        await check_ours(session, place, seconds, "log", "revision")
+async def _make_tables(session: Session, url: PostgreSQLPlace, seconds: float) -> None:
+    """Create the log's tables unless they exist."""
+    if await find_table(session, url, seconds):
+        await check_ours(session, url, seconds, "log", "revision")
     else:
-        await create(session, place, creation(place.schema), seconds)
+        await create(session, url, creation(url.schema), seconds)
 
 
-def snapshot_of(found: Touched, rows: Rows) -> Snapshot:
-    """What `look` in `statements` has found."""
+def snapshot_of(access: Touched, rows: Rows) -> Snapshot:
+    """Build a snapshot from the rows that the query of `sql.select_keys` returned."""
     pairs: dict[bytes, Pair] = {}
-    shown: dict[int, list[Pair]] = {}
+    range_rows: dict[int, list[Pair]] = {}
     counts: dict[int, int] = {}
     for number, key, value, created, modified in rows:
         if key is None:
@@ -383,16 +397,16 @@ def snapshot_of(found: Touched, rows: Rows) -> Snapshot:
             continue
         pair = Pair(bytes.fromhex(key), bytes.fromhex(value), created, modified, 1)
         if number >= 0:
-            shown.setdefault(number, []).append(pair)
+            range_rows.setdefault(number, []).append(pair)
         elif number == -1 or pair.key not in pairs:
             pairs[pair.key] = pair
-    answers = {}
-    for number, get in enumerate(found.shown):
+    range_results = {}
+    for number, get in enumerate(access.shown):
         if get.count_only:
-            answers[get] = Found((), counts.get(number, 0), False)
+            range_results[get] = Found((), counts.get(number, 0), False)
             continue
-        listed = shown.get(number, [])
+        listed = range_rows.get(number, [])
         more = bool(get.limit) and len(listed) > get.limit
-        part = tuple(sorted(listed, key=lambda pair: pair.key)[: get.limit or None])
-        answers[get] = Found(part, len(part), more)
-    return Snapshot(pairs, answers)
+        page = tuple(sorted(listed, key=lambda pair: pair.key)[: get.limit or None])
+        range_results[get] = Found(page, len(page), more)
+    return Snapshot(pairs, range_results)

@@ -29,9 +29,9 @@ from syncpoint.coordinator.stores.operations import Compare, Pair, Relation, Tar
 
 
 class ServerState(msgspec.Struct, frozen=True):
-    """What the server says of itself; see `Origin`.
+    """The identity that a PostgreSQL server reports; see `StoreIdentity`.
 
-    A promotion begins another timeline, and may lack decisions, unless the place is `lossless`.
+    A promotion starts a new timeline, which may lack decisions unless failover is `lossless`.
     """
 
     cluster: int
@@ -73,11 +73,11 @@ class Continuity:
             reason.
     """
 
-    def __init__(self, place: PostgreSQLPlace, records: RecordKeys | None = None) -> None:
+    def __init__(self, url: PostgreSQLPlace, records: RecordKeys | None = None) -> None:
         self.server: ServerState | None = None
         self.synchronous = False
         self.on_restore: Callable[[ServerState, str], None] | None = None
-        self._place = place
+        self._place = url
         self._records = records
         self._revision = 0
         self._wal_position = 0
@@ -95,11 +95,11 @@ class Continuity:
 
     def guard(self) -> str:
         """Return an SQL condition: this is the accepted server, and it has lost nothing."""
-        home = self.home
-        if home is None:
+        location = self.home
+        if location is None:
             return "false"
         standbys = SYNCHRONOUS if self.synchronous else f"NOT {SYNCHRONOUS}"
-        return f"{LIFE} = {home.life} AND {standbys} AND {self.completeness()}"
+        return f"{LIFE} = {location.life} AND {standbys} AND {self.completeness()}"
 
     def completeness(self) -> str:
         """Return an SQL condition: the server has every durable write that was noted."""

@@ -1,4 +1,4 @@
-"""Where a log in PostgreSQL is: a database, a schema in it, and how a failover is to be taken."""
+"""The URL of a log in PostgreSQL: its database, schema and failover mode."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOSSLESS = "lossless"
 _SCHEME = re.compile(r"postgres(?:ql)?://")
 _NAME = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 
-# A server that vanished is noticed in seconds; whatever the URL says itself stands.
+# Detect a vanished server within seconds. Options in the URL take precedence.
 _DEFAULTS: dict[str, Any] = {
     "application_name": "syncpoint log",
     "connect_timeout": 2,
@@ -31,9 +31,12 @@ _DEFAULTS: dict[str, Any] = {
 
 
 class PostgreSQLPlace(msgspec.Struct, frozen=True):
-    """`conninfo` is for libpq and may hold a password; `str()` is for people and has none.
+    """A parsed PostgreSQL log URL.
 
-    `lossless` says that a failover promotes only what has every decision.
+    Attributes:
+        conninfo: The libpq connection string, which may contain a password.
+        display: The URL without credentials, which `str()` returns.
+        lossless: True if a failover promotes only a standby that has every decision.
     """
 
     conninfo: str
@@ -43,9 +46,9 @@ class PostgreSQLPlace(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, url: str) -> PostgreSQLPlace:
-        """A URL as libpq takes it, with `schema=` and `failover=lossless` among its options.
+        """Parse a libpq URL that may also have the options `schema=` and `failover=lossless`.
 
-        Raises `ConfigurationError` that names what is wrong and the fix, never the password.
+        Raises `ConfigurationError` with the cause and the fix, never with the password.
         """
         url = url.strip()
         if _SCHEME.match(url) is None:
@@ -64,57 +67,59 @@ class PostgreSQLPlace(msgspec.Struct, frozen=True):
         failover = options.pop("failover", "")
         if _NAME.fullmatch(schema) is None:
             raise ConfigurationError(
-                f"schema in the log's URL is {schema!r}: lower-case letters, digits and _ name one"
+                f"schema in the log's URL is {schema!r}: use only lower-case letters, digits and _"
             )
         if failover not in ("", LOSSLESS):
             raise ConfigurationError(
-                f"failover in the log's URL is {failover!r}: there is {LOSSLESS!r}, for a cluster "
-                "that promotes only synchronous standbys"
+                f"failover in the log's URL is {failover!r}: the only valid value is "
+                f"{LOSSLESS!r}, for a cluster that promotes only synchronous standbys"
             )
         authority, _, database = target.partition("://")[2].partition("/")
         if authority.count("@") > 1 or "@" in database:
             # Part of a password would be taken for the host or the database, and shown.
             raise ConfigurationError(
-                "the log's URL has a character that means something else there: in user and "
-                "password write @ as %40, / as %2F, ? as %3F, # as %23"
+                "the log's URL contains an unescaped reserved character: in user and password "
+                "write @ as %40, / as %2F, ? as %3F, # as %23"
             )
         try:
             query = urlencode(options, quote_via=quote)
-            given = conninfo_to_dict(f"{target}?{query}" if options else target)
-            if "," in str(given.get("host", "")):
-                given.setdefault("target_session_attrs", "read-write")
-            conninfo = make_conninfo("", **{**_DEFAULTS, **given})
-            wrong = [each for each in str(given.get("port", "")).split(",") if not _is_port(each)]
+            params = conninfo_to_dict(f"{target}?{query}" if options else target)
+            if "," in str(params.get("host", "")):
+                params.setdefault("target_session_attrs", "read-write")
+            conninfo = make_conninfo("", **{**_DEFAULTS, **params})
+            invalid_ports = [
+                port for port in str(params.get("port", "")).split(",") if not _is_port(port)
+            ]
         except psycopg.Error as error:
             # The whole message may quote the URL, and so its password.
-            what = str(error).partition(":")[0].partition('"')[0].strip()
+            cause = str(error).partition(":")[0].partition('"')[0].strip()
             raise ConfigurationError(
-                f"the log's URL is malformed ({what}): expected something like {EXAMPLE}"
+                f"the log's URL is malformed ({cause}): expected something like {EXAMPLE}"
             ) from None
-        if wrong:
+        if invalid_ports:
             raise ConfigurationError(
-                "the log's URL has something else than a number from 1 to 65535 behind the colon "
-                f"of a host: expected something like {EXAMPLE}"
+                "the log's URL has a port that is not a number from 1 to 65535: expected "
+                f"something like {EXAMPLE}"
             )
-        return cls(conninfo, _shown(given, schema), schema, failover == LOSSLESS)
+        return cls(conninfo, _shown(params, schema), schema, failover == LOSSLESS)
 
     def __str__(self) -> str:
         return self.shown
 
     def __repr__(self) -> str:
-        return f"<PostgreSQLPlace {self}>"
+        return f"<{type(self).__name__} {self}>"
 
 
 def _is_port(text: str) -> bool:
-    """Or nothing, for the usual one."""
+    """Return whether `text` is a port number, or empty for the default port."""
     return not text or (text.isdecimal() and 0 < int(text) < 65536)
 
 
-def _shown(given: dict[str, Any], schema: str) -> str:
-    hosts = str(given.get("host") or given.get("hostaddr") or "local").split(",")
-    ports = str(given.get("port") or "").split(",")
+def _shown(params: dict[str, Any], schema: str) -> str:
+    hosts = str(params.get("host") or params.get("hostaddr") or "local").split(",")
+    ports = str(params.get("port") or "").split(",")
     ports += [ports[-1]] * (len(hosts) - len(ports))
     pairs = zip(hosts, ports, strict=False)
-    where = ",".join(f"{host}:{port}" if port else host for host, port in pairs)
-    database = f"/{given['dbname']}" if given.get("dbname") else ""
-    return f"postgresql://{where}{database}" + ("" if schema == SCHEMA else f"?schema={schema}")
+    addresses = ",".join(f"{host}:{port}" if port else host for host, port in pairs)
+    database = f"/{params['dbname']}" if params.get("dbname") else ""
+    return f"postgresql://{addresses}{database}" + ("" if schema == SCHEMA else f"?schema={schema}")

@@ -1,4 +1,4 @@
-"""One session with the database, and what its errors mean to a log."""
+"""A session with the log's database, and the mapping of its errors to the log's exceptions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Rows = Sequence[tuple[Any, ...]]
 
 
 class TryAgain(Exception):
-    """Somebody else was faster, or two waited for each other: nothing was done."""
+    """A unique violation, serialization failure or deadlock caused a rollback. Retrying is safe."""
 
 
 class LockTimeout(TryAgain):
@@ -31,7 +31,7 @@ class LockTimeout(TryAgain):
 
 
 class Unconfirmed(LogUnavailable):
-    """It was done here, and a standby that is promoted may not know of it."""
+    """The transaction committed locally, but a promoted standby may not have it."""
 
 
 _ROLLBACK_SECONDS = 1.0
@@ -39,7 +39,7 @@ _POLL_SECONDS = 0.02
 _TERMINATION_POLLS = 5
 _REFUSAL_SECONDS = 0.25
 _AGAIN = {"23505": TryAgain, "40001": TryAgain, "40P01": TryAgain, "55P03": LockTimeout}
-_FULL = {"53100": "its disk is full: make room"}
+_FULL = {"53100": "its disk is full: free some space"}
 _NEEDS_A_PERSON = {
     "42501": "let its role use the log's schema: `syncpoint log create --sql` prints the grants",
     "25006": "it takes no writes: name the primary in the log's URL, or several hosts",
@@ -56,16 +56,17 @@ _REFUSED = {
     "permission denied for database": "grant CONNECT to the role in the log's URL",
     "does not support SSL": "turn SSL on there, or take sslmode out of the log's URL",
 }
-"""What a server says to a login that only a person can mend. There is no code beside it; in another
-language it is taken for an outage."""
+"""Hints for login errors that need an operator, by message. These errors have no SQLSTATE, so a
+message in another language is treated as an outage.
+"""
 _EACH_SERVER = "connection to server"
 
 
 def _refusal(message: str) -> str:
-    """The fix, if every server that was asked has refused the login; else it is empty."""
+    """Return a hint if every server that was tried rejected the login, else an empty string."""
     fixes = [
-        next((fix for words, fix in _REFUSED.items() if words in each), "")
-        for each in message.split(_EACH_SERVER)[1:]
+        next((fix for fragment, fix in _REFUSED.items() if fragment in server_error), "")
+        for server_error in message.split(_EACH_SERVER)[1:]
     ]
     return fixes[-1] if fixes and all(fixes) else ""
 
@@ -100,51 +101,51 @@ class _Group:
 _groups: dict[tuple[int, PostgreSQLPlace, str], _Group] = {}
 
 
-def _too_many_lingering(place: PostgreSQLPlace) -> LogUnavailable:
+def _too_many_lingering(url: PostgreSQLPlace) -> LogUnavailable:
     return LogUnavailable(
-        f"{place} gave no answer to earlier requests and is still running them: they wait for its "
+        f"{url} gave no answer to earlier requests and is still running them: they wait for its "
         "synchronous standby or its disk; see wait_event in pg_stat_activity"
     )
 
 
 class Session:
-    """Sends messages of plain text. What is not answered costs the connection."""
+    """A connection that sends simple-query messages. A timeout makes it unusable."""
 
     def __init__(
-        self, raw: psycopg.AsyncConnection[Any], place: PostgreSQLPlace, group: _Group
+        self, raw: psycopg.AsyncConnection[Any], url: PostgreSQLPlace, group: _Group
     ) -> None:
         self._group, self._number = group, next(group.numbers)
         group.open_sessions.add(self._number)
         self._raw = raw
-        self._place = place
+        self._place = url
         self.is_usable = True
         self.used_at = 0.0
-        """When it was given back, by the loop's clock."""
+        """The time at which the session returned to the pool, on the event loop's clock."""
         self._asking: asyncio.Task[list[Rows]] | None = None
         self._unconfirmed = False
         raw.add_notice_handler(self._notice)
 
     @classmethod
-    async def open(cls, place: PostgreSQLPlace, seconds: float, purpose: str = "") -> Session:
+    async def open(cls, url: PostgreSQLPlace, seconds: float, purpose: str = "") -> Session:
         """Connect, unless the server still runs too many requests that this process abandoned.
 
         Args:
-            place: The database of the log.
+            url: The database of the log.
             seconds: The timeout.
-            purpose: Abandoned requests of one purpose do not keep out sessions of another.
+            purpose: Abandoned requests of one purpose do not block sessions of another.
 
         Raises:
             LogUnavailable: The server cannot be reached, or still runs those requests.
-            ConfigurationError: The server refused the login.
+            ConfigurationError: The server rejected the login.
         """
-        group = _groups.setdefault((os.getpid(), place, purpose), _Group())
+        group = _groups.setdefault((os.getpid(), url, purpose), _Group())
         try:
             async with asyncio.timeout(seconds), group.turn_to_connect():
                 if time.monotonic() < group.refused_until:
-                    raise _too_many_lingering(place)
-                raw = await psycopg.AsyncConnection.connect(place.conninfo, autocommit=True)
+                    raise _too_many_lingering(url)
+                raw = await psycopg.AsyncConnection.connect(url.conninfo, autocommit=True)
                 raw.prepare_threshold = None
-                session = cls(raw, place, group)
+                session = cls(raw, url, group)
                 try:
                     await session._check_abandoned_backends(seconds)
                 except BaseException:
@@ -153,10 +154,10 @@ class Session:
                 return session
         except (psycopg.Error, TimeoutError) as error:
             if fix := _refusal(str(error)):
-                said = one_line(error).rpartition("failed: ")[2]
-                raise ConfigurationError(f"{place} refused the login: {said}: {fix}") from error
-            why = one_line(error) or f"no answer within {seconds:.3g} s"
-            raise LogUnavailable(f"{place} cannot be reached: {why}") from error
+                detail = one_line(error).rpartition("failed: ")[2]
+                raise ConfigurationError(f"{url} refused the login: {detail}: {fix}") from error
+            reason = one_line(error) or f"no answer within {seconds:.3g} s"
+            raise LogUnavailable(f"{url} cannot be reached: {reason}") from error
 
     async def _check_abandoned_backends(self, seconds: float) -> None:
         """Terminate abandoned backends; raise `LogUnavailable` if too many of ours remain."""
@@ -190,7 +191,7 @@ class Session:
         return rows
 
     async def ask(self, message: str, seconds: float) -> list[Rows]:
-        """The rows of every statement that has some, in order."""
+        """Send a script, and return the rows of each statement that has a result."""
         message = backends.request_tag(self._group.tag, self._number, seconds) + message
         task = self._asking = asyncio.get_running_loop().create_task(self._ask(message))
         try:
@@ -202,7 +203,7 @@ class Session:
             self._cut(task)
             raise LogUnavailable(f"{self._place} gave no answer within {seconds:.3g} s")
         try:
-            found = task.result()
+            results = task.result()
         except psycopg.Error as error:
             await self._roll_back()
             if self.is_usable and (retry := _AGAIN.get(error.sqlstate or "")):
@@ -211,19 +212,19 @@ class Session:
         if self._unconfirmed:
             self._unconfirmed = False
             raise Unconfirmed(f"{self._place}: no synchronous standby has confirmed it")
-        return found
+        return results
 
     async def _ask(self, message: str) -> list[Rows]:
         cursor = await self._raw.execute(message, prepare=False)
-        found: list[Rows] = []
+        results: list[Rows] = []
         while True:
             if cursor.description:
-                found.append(await cursor.fetchall())
+                results.append(await cursor.fetchall())
             if not cursor.nextset():
-                return found
+                return results
 
     async def _roll_back(self) -> None:
-        """After an error, so that the session can go on; one that cannot is closed later."""
+        """Roll back after an error. If that fails, mark the session as unusable."""
         task = self._asking = asyncio.get_running_loop().create_task(self._ask("ROLLBACK"))
         done, _ = await asyncio.wait({task}, timeout=_ROLLBACK_SECONDS)
         if not done:
@@ -232,18 +233,18 @@ class Session:
             self.is_usable = False
 
     def _notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        """A wait for replication that was given up; the words are translated, the file is not."""
+        """Detect a cancelled wait for replication by its source file, which is not translated."""
         self._unconfirmed |= (notice.source_file or "").endswith("syncrep.c")
 
     def _cut(self, task: asyncio.Task[Any]) -> None:
-        """Wake the task, which psycopg would leave waiting for a server that is silent."""
+        """Shut the socket down to wake `task`, which psycopg would leave waiting for the server."""
         self._abandon_backend()
         task.add_done_callback(_forget)
         with (
             suppress(OSError, psycopg.Error),
-            socket.socket(fileno=os.dup(self._raw.fileno())) as own,
+            socket.socket(fileno=os.dup(self._raw.fileno())) as duplicate,
         ):
-            own.shutdown(socket.SHUT_RDWR)
+            duplicate.shutdown(socket.SHUT_RDWR)
 
     def _abandon_backend(self) -> None:
         self.is_usable = False
@@ -251,15 +252,15 @@ class Session:
         self._group.open_sessions.discard(self._number)
 
     def _told(self, error: psycopg.Error) -> Exception:
-        said, code = one_line(error), error.sqlstate or ""
+        detail, code = one_line(error), error.sqlstate or ""
         if code in _FULL:
-            return LogFull(f"{self._place} refused: {said}: {_FULL[code]}")
+            return LogFull(f"{self._place} refused: {detail}: {_FULL[code]}")
         if code in _NEEDS_A_PERSON:
-            return ConfigurationError(f"{self._place} refused: {said}: {_NEEDS_A_PERSON[code]}")
-        return LogUnavailable(f"{self._place}: {said}")
+            return ConfigurationError(f"{self._place} refused: {detail}: {_NEEDS_A_PERSON[code]}")
+        return LogUnavailable(f"{self._place}: {detail}")
 
     def close(self) -> None:
-        """At once, or when the task is awake that still reads from it: psycopg would crash."""
+        """Close the connection, but only after a running query has ended: psycopg would crash."""
         self.is_usable = False
         self._group.open_sessions.discard(self._number)
         if self._asking is None or self._asking.done():

@@ -1,8 +1,8 @@
-"""The SQL of a store in PostgreSQL: its table, and steps as text. Pure.
+"""The SQL of the PostgreSQL store: its table, and a script for each transaction. No I/O.
 
-Every step is one or two messages of plain text, which any pooler passes on. A message that begins a
-transaction states what it needs, so that no setting of the session, the role or the database is
-relied on. Values are written as hexadecimal digits: nothing in them can end the text.
+A transaction is one or two simple-query messages, which any pooler passes on. A message that begins
+a transaction sets everything it needs, so no setting of the session, role or database matters.
+Values are written in hexadecimal, so they cannot end a string literal.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ END $$;
 COMMENT ON SCHEMA {schema} IS 'The decision log of Syncpoint. Leave it out of dumps.';
 """
 RECORD = "record"
-"""Writes new keys as a part of the transaction of who calls it, which commits or not."""
+"""The SQL function that inserts new keys as part of its caller's transaction."""
 _GRANT = """\
 GRANT USAGE ON SCHEMA {schema} TO {role};
 GRANT USAGE, SELECT ON SEQUENCE {schema}.revision TO {role};
@@ -74,13 +74,13 @@ GRANT EXECUTE ON FUNCTION {schema}.record TO {role};
 
 
 def creation(schema: str, role: str = "") -> str:
-    """The script that makes the tables, and lets a role use them."""
+    """Return the script that creates the tables and grants `role` access."""
     grant = _GRANT.format(schema=schema, role=quoted(role)) if role else ""
     return _CREATE.format(schema=schema, locks=_CLASS) + grant
 
 
 def quoted(name: str) -> str:
-    """The name of a role as an identifier."""
+    """Quote a role name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -88,18 +88,20 @@ LASTING = "SET LOCAL synchronous_commit = on; SET LOCAL client_min_messages = wa
 """A warning is the only sign that the wait for a synchronous standby was cancelled."""
 PASSING = "SET LOCAL synchronous_commit = off; "
 LIFE = f"(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint % {1 << 32}"
-"""Another one after each start of the server. So many are told apart: a record names one for each
-branch, which should be short."""
+"""A number that changes with each server start. It has only 32 bits, because a decision record
+stores one for each branch.
+"""
 
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE; "
 
 HELD_SECONDS = 1
-"""A step whose process says nothing for so long inside it is undone, and its locks are free: the
-process stands still, or its machine is lost, which the server would notice after hours."""
+"""A transaction that is idle this long is rolled back, which frees its locks. Its client has
+stalled or lost its machine, and the server would otherwise take hours to notice.
+"""
 
 
 def bounded(seconds: int = HELD_SECONDS) -> str:
-    """For a transaction of more than one message."""
+    """Return the idle timeout setting for a transaction of more than one message."""
     return f"SET LOCAL idle_in_transaction_session_timeout = '{seconds}s'; "
 
 
@@ -112,21 +114,23 @@ PostgreSQL waits only for a transaction that has an xid and has written WAL."""
 SYNCHRONOUS = "(current_setting('synchronous_standby_names') <> '')"
 WAL_POSITION = "(pg_current_wal_insert_lsn() - '0/0')::bigint"
 
-# A step holds what it compares by locks of the transaction, which cost no row and no disk. A lock
-# is of a bucket of keys, so that a step of hundreds takes few of the server's; the first is of all.
+# Compared keys are protected by transaction-level advisory locks, which need no row and no disk
+# write. Each lock covers a bucket of keys, so that a large transaction takes few of the server's
+# locks. The global lock, which is taken first, covers all keys.
 LOCKS = 4096
 _CLASS = zlib.crc32(b"syncpoint log") - (1 << 31)
 _EVERYTHING = LOCKS
 LOCK_TIMEOUT_MS = 200
-"""Lock requests queue behind an earlier one that conflicts. A step that waited indefinitely for
-one slow COMMIT, to raise the horizon for example, would stall every decision of every process."""
+"""Lock requests queue behind an earlier one that conflicts. A transaction that waited indefinitely
+for one slow COMMIT, to raise the horizon for example, would stall every decision of every process.
+"""
 
 
 class Statements:
-    """The texts for one schema. What only members write need not be `lasting`.
+    """Builds the SQL scripts for one schema. Heartbeats need not be `durable`.
 
-    A `guard` is an SQL condition on the server. `look`, `change`, `register` and `delete` leave the
-    transaction open: the caller appends its end to the same message.
+    A `guard` is an SQL condition on the server. `begin_read`, `apply_changes`, `put_if_absent` and
+    `delete` leave the transaction open: the caller appends its end to the same message.
     """
 
     def __init__(self, schema: str, *, lasting: bool = True) -> None:
@@ -137,48 +141,50 @@ class Statements:
         lock_timeout = f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_MS}ms'; "
         self._begin = BEGIN + (LASTING if lasting else PASSING) + lock_timeout
 
-    def look(self, found: Touched, guard: str) -> str:
-        """Begin a read-only step: the guard, then all named keys from one snapshot."""
-        return f"{self._begin}SELECT {guard}; {look(self._table, found)}; "
+    def look(self, access: Touched, guard: str) -> str:
+        """Begin a read-only transaction: select the guard, then all keys from one snapshot."""
+        return f"{self._begin}SELECT {guard}; {look(self._table, access)}; "
 
-    def hold(self, found: Touched, guard: str = "true") -> str:
-        """Begin a step that writes: its locks, the guard with a revision, and the current rows."""
-        shared = {self._lock(key) for key in found.keys}
-        alone = {self._lock(key) for key in found.written}
+    def hold(self, access: Touched, guard: str = "true") -> str:
+        """Begin a write: take the locks, then select the guard, a revision and the current rows."""
+        shared = {self._lock(key) for key in access.keys}
+        exclusive = {self._lock(key) for key in access.written}
         locks = [
-            (_EVERYTHING, bool(found.held)),
-            *((each, each in alone) for each in sorted(shared)),
+            (_EVERYTHING, bool(access.held)),
+            *((bucket, bucket in exclusive) for bucket in sorted(shared)),
         ]
         begin = f"{self._begin}{bounded()}{_locked(locks)}"
-        return f"{begin}; SELECT {guard}, {self._revision}; {look(self._table, found)}"
+        return f"{begin}; SELECT {guard}, {self._revision}; {look(self._table, access)}"
 
-    def change(self, changed: Mapping[bytes, Pair | None], former: Mapping[bytes, Pair]) -> str:
-        """Write the changes of a step begun by `hold`. Inserting an existing key fails."""
-        gone = [key for key, pair in changed.items() if pair is None and key in former]
-        new = [pair for key, pair in sorted(changed.items()) if pair and key not in former]
-        other = [pair for key, pair in sorted(changed.items()) if pair and key in former]
+    def change(self, changed: Mapping[bytes, Pair | None], previous: Mapping[bytes, Pair]) -> str:
+        """Write the changes after `begin_write`. Inserting an existing key fails."""
+        deletions = [key for key, pair in changed.items() if pair is None and key in previous]
+        new = [pair for key, pair in sorted(changed.items()) if pair and key not in previous]
+        updated = [pair for key, pair in sorted(changed.items()) if pair and key in previous]
         parts = []
-        if gone:
-            parts.append(f"DELETE FROM {self._table} WHERE key IN ({', '.join(map(_bytes, gone))})")
+        if deletions:
+            parts.append(
+                f"DELETE FROM {self._table} WHERE key IN ({', '.join(map(_bytes, deletions))})"
+            )
         if new:
             parts.append(f"INSERT INTO {self._table} VALUES {', '.join(map(_row, new))}")
-        if other:
+        if updated:
             parts.append(
                 f"UPDATE {self._table} AS log SET value = new.value, modified = new.modified "
-                f"FROM (VALUES {', '.join(map(_row, other))}) "
+                f"FROM (VALUES {', '.join(map(_row, updated))}) "
                 "AS new (key, value, created, modified) WHERE log.key = new.key"
             )
         return "".join(f"{part}; " for part in parts)
 
     def register(self, compares: Sequence[Compare], new: Iterable[Register], guard: str) -> str:
-        """Many write-once keys in one message, if the guard and the comparisons hold.
+        """Insert many write-once keys in one message, if the guard and the comparisons hold.
 
-        Answers the revision and the keys that were new; nothing if a comparison does not hold.
+        The result has the revision and the inserted keys, or no rows if a condition fails.
         """
-        locks = sorted({(self._lock(each.key), False) for each in compares})
+        locks = sorted({(self._lock(item.key), False) for item in compares})
         rows = unnested(
-            (each.key.hex(), each.value.hex(), each.beside.hex(), each.rest.hex() or None)
-            for each in sorted(new, key=lambda each: each.key)
+            (item.key.hex(), item.value.hex(), item.beside.hex(), item.rest.hex() or None)
+            for item in sorted(new, key=lambda item: item.key)
         )
         return (
             f"{self._begin}{_locked([(_EVERYTHING, False), *locks])}; "
@@ -195,19 +201,21 @@ class Statements:
             "SELECT revision, encode(key, 'hex') FROM step LEFT JOIN made ON true; "
         )
 
-    def delete(self, compares: Sequence[Compare], gone: Mapping[bytes, bytes], guard: str) -> str:
-        """Each key that still has this value, in one message, if guard and comparisons hold.
+    def delete(
+        self, compares: Sequence[Compare], deletions: Mapping[bytes, bytes], guard: str
+    ) -> str:
+        """Delete the keys that still have their expected values, if guard and comparisons hold.
 
-        Answers how many there were; nothing if a comparison does not hold.
+        The result is the number of deleted keys, or no row if a condition fails.
         """
-        locks = dict.fromkeys((self._lock(each.key) for each in compares), False)
-        locks |= dict.fromkeys(map(self._lock, gone), True)
-        rows = unnested((key.hex(), value.hex()) for key, value in gone.items())
+        locks = dict.fromkeys((self._lock(compare.key) for compare in compares), False)
+        locks |= dict.fromkeys(map(self._lock, deletions), True)
+        rows = unnested((key.hex(), value.hex()) for key, value in deletions.items())
         return (
             f"{self._begin}{_locked([(_EVERYTHING, False), *sorted(locks.items())])}; "
             "WITH step AS MATERIALIZED (SELECT 1 "
             f"WHERE {self._all_hold(guard, compares)}), "
-            f"gone AS (DELETE FROM {self._table} WHERE key = ANY ({_many(gone)}) "
+            f"gone AS (DELETE FROM {self._table} WHERE key = ANY ({_many(deletions)}) "
             "AND (key, value) IN (SELECT decode(key, 'hex'), decode(value, 'hex') "
             f"FROM {rows} AS old (key, value)) AND EXISTS (SELECT FROM step) RETURNING 1) "
             "SELECT (SELECT count(*) FROM gone) FROM step; "
@@ -216,26 +224,31 @@ class Statements:
     def write(
         self, compares: Sequence[Compare], puts: Iterable[Put], condition: str, *, alone: bool
     ) -> str:
-        """New keys as a part of any transaction of this database; an error unless all holds.
+        """Return a function call that inserts new keys within any transaction of this database.
 
-        All that is compared is absent, but for the log's guards. `alone` is for keys that others
-        look at before they write them.
+        The call raises an error unless all comparisons hold. The first two are the log's identity
+        and horizon guards, and the others assert that a key is absent. Set `exclusive` for keys
+        that other processes read before they write them.
         """
-        opened, passed, *absent = compares
+        identity, horizon, *absent = compares
         new = {put.key: put.value for put in puts}
-        held = [each.key for each in absent if each.key not in new]  # one that stands is an error
-        locks = dict.fromkeys(map(self._lock, (opened.key, passed.key, *held)), False)
+        absent_keys = [
+            compare.key for compare in absent if compare.key not in new
+        ]  # inserting an existing key fails anyway
+        locks = dict.fromkeys(map(self._lock, (identity.key, horizon.key, *absent_keys)), False)
         if alone:
             locks |= dict.fromkeys(map(self._lock, new), True)
-        numbers = (-number if is_alone else number for number, is_alone in sorted(locks.items()))
-        assert isinstance(passed.value, bytes)
-        given = (
+        numbers = (
+            -number if is_exclusive else number for number, is_exclusive in sorted(locks.items())
+        )
+        assert isinstance(horizon.value, bytes)
+        arguments = (
             condition,
-            _bytes(opened.key), str(opened.value), _bytes(passed.key), _bytes(passed.value),
-            _many(held), _many(new), _many(new.values()),
+            _bytes(identity.key), str(identity.value), _bytes(horizon.key), _bytes(horizon.value),
+            _many(absent_keys), _many(new), _many(new.values()),
             f"ARRAY[{', '.join(map(str, (_EVERYTHING, *numbers)))}]",
         )  # fmt: skip
-        return f"{self._schema}.{RECORD}({', '.join(given)})"
+        return f"{self._schema}.{RECORD}({', '.join(arguments)})"
 
     def _all_hold(self, guard: str, compares: Sequence[Compare]) -> str:
         return " AND ".join((guard, *(holds(self._table, compare) for compare in compares)))
@@ -245,7 +258,7 @@ class Statements:
 
 
 def holds(table: str, compare: Compare) -> str:
-    """A comparison of one key as a condition."""
+    """Return a comparison of one key as an SQL condition."""
     row = f"EXISTS (SELECT FROM {table} WHERE key = {_bytes(compare.key)}"
     if isinstance(compare.value, bytes):
         return f"{row} AND value {_SIGNS[compare.relation]} {_bytes(compare.value)})"
@@ -263,24 +276,24 @@ def key_share_lock(table: str, key: bytes) -> str:
     return f"(SELECT true FROM {table} WHERE key = {_bytes(key)} FOR KEY SHARE)"
 
 
-def look(table: str, found: Touched) -> str:
-    """Everything that is named, as it stands in a table of this kind at one moment.
+def look(table: str, access: Touched) -> str:
+    """Return one query for all keys and ranges in `access`, so that they share a snapshot.
 
-    `snapshot_of` in `client` reads the answer.
+    `client.build_snapshot` decodes the result.
     """
     parts = []
-    if found.keys:
+    if access.keys:
         parts.append(
             "-1, encode(key, 'hex'), encode(value, 'hex'), created, modified "
-            f"FROM {table} WHERE key IN ({', '.join(map(_bytes, sorted(found.keys)))})"
+            f"FROM {table} WHERE key IN ({', '.join(map(_bytes, sorted(access.keys)))})"
         )
     parts += [
         f"-2, encode(key, 'hex'), '', created, modified FROM {table} "
         f"WHERE key >= {_bytes(start)} AND key < {_bytes(end)}"
-        for start, end in sorted(found.held)
+        for start, end in sorted(access.held)
     ]
-    parts += [_shown(table, number, get) for number, get in enumerate(found.shown)]
-    return " UNION ALL ".join(f"(SELECT {each})" for each in parts)
+    parts += [_shown(table, number, get) for number, get in enumerate(access.shown)]
+    return " UNION ALL ".join(f"(SELECT {part})" for part in parts)
 
 
 def _shown(table: str, number: int, get: Get) -> str:
@@ -288,29 +301,32 @@ def _shown(table: str, number: int, get: Get) -> str:
     if get.count_only:
         return f"{number}, NULL, NULL, count(*), 0 {within}"
     value = "''" if get.keys_only else "encode(value, 'hex')"
-    # One more tells whether there are more.
+    # The extra row shows whether there are more.
     limit = f" LIMIT {get.limit + 1}" if get.limit else ""
     columns = f"{number}, encode(key, 'hex'), {value}, created, modified"
     return f"{columns} {within} ORDER BY key{limit}"
 
 
 def unnested(rows: Iterable[Sequence[str | int | None]]) -> str:
-    """Rows of plain words as a table of texts: a server reads it sooner than `VALUES`."""
+    """Return rows as a table of text columns, which parses faster than `VALUES`.
+
+    The values must not need escaping.
+    """
     return f"unnest({', '.join(map(_texts, zip(*rows, strict=True)))})"
 
 
 def _texts(column: Iterable[str | int | None]) -> str:
-    words = ",".join("NULL" if each is None else f'"{each}"' for each in column)
-    return f"'{{{words}}}'::text[]"
+    elements = ",".join("NULL" if value is None else f'"{value}"' for value in column)
+    return f"'{{{elements}}}'::text[]"
 
 
 def _many(values: Iterable[bytes]) -> str:
-    texts = ",".join(f'"{_HEXADECIMAL}{each.hex()}"' for each in values)
+    texts = ",".join(f'"{_HEXADECIMAL}{value.hex()}"' for value in values)
     return f"E'{{{texts}}}'::bytea[]"
 
 
 _HEXADECIMAL = "\\" * 4 + "x"
-"""Within an array, within a text."""
+"""The bytea prefix, escaped for an array literal inside a string literal."""
 
 
 _SIGNS = {
@@ -319,12 +335,12 @@ _SIGNS = {
 
 
 def _locked(locks: Iterable[tuple[int, bool]]) -> str:
-    """In one order everywhere, so that none waits for the other in a circle."""
-    taken = (
-        f"pg_advisory_xact_lock{'' if alone else '_shared'}({_CLASS}, {number})"
-        for number, alone in locks
+    """Take (bucket, exclusive) locks. All callers use the same order, to avoid deadlocks."""
+    calls = (
+        f"pg_advisory_xact_lock{'' if exclusive else '_shared'}({_CLASS}, {number})"
+        for number, exclusive in locks
     )
-    return f"SELECT {', '.join(taken)}"
+    return f"SELECT {', '.join(calls)}"
 
 
 def _bytes(value: bytes) -> str:

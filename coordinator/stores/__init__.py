@@ -1,1 +1,1 @@
-"""Stores that processes of many machines share, and what the log asks of any of them."""
+"""Key-value stores that hold a decision log shared by many machines, and their interface."""

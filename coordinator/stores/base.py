@@ -1,9 +1,9 @@
-"""PORT: keys that the processes of many machines share, compared and changed in one atomic step.
+"""Interface of a transactional key-value store that processes on many machines share.
 
-Whatever can do that can hold a decision log with its members: `coordinator.log.shared` is written
-once, above this. A store promises that a step is done whole or not at all, that it is on disk when
-it is answered, and that a read sees every step that was answered before. The one exception are
-range deletes: see `Limits.emulates_ranges`.
+Any such store can hold a decision log and its membership: `coordinator.log.kv` is written against
+this interface. A store guarantees that a transaction is atomic, that it is durable when it is
+acknowledged, and that a read sees every transaction acknowledged earlier. Range deletes are the one
+exception: see `StoreLimits.emulates_ranges`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from syncpoint.coordinator.stores.operations import (
 from syncpoint.coordinator.stores.snapshot import touched
 
 ANSWER_SECONDS = 5.0
-"""So long a request is made again after a failure. Electing a leader takes up to two."""
+"""Default time for which a failed request is retried. A leader election takes up to 2 s."""
 PAUSE_FIRST, PAUSE_MOST = 0.02, 0.25
 
 
@@ -42,11 +42,15 @@ class StoreRolledBack(ConfigurationError):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What a store takes in one step.
+    """The size limits of one transaction in a store.
 
-    Of `operations` count those of the step itself, and those of the largest one inside. Where
-    `each_counts`, every key does that is written, compared or read. `value_bytes` is for a step
-    with a single value.
+    Attributes:
+        operations: Maximum number of operations: the transaction's own, plus those of its largest
+            nested transaction.
+        counts_every_key: True if every key that is written, compared or read counts as an operation
+            instead.
+        bytes: Maximum size of a transaction.
+        value_bytes: Maximum size of a transaction that has a single value.
     """
 
     operations: int = 128
@@ -54,95 +58,98 @@ class Limits(msgspec.Struct, frozen=True):
     bytes: int = 1024 * 1024
     value_bytes: int = 1400 * 1024
     steps: int = 1
-    """So many of one process are worth having on their way at a time."""
+    """The number of concurrent transactions per process that is worthwhile."""
 
     @property
     def emulates_ranges(self) -> bool:
-        """True if the store lists the keys of a range itself, and deletes them one by one.
+        """True if the client lists the keys of a range and deletes them one by one.
 
-        Such a store may apply a range delete before the rest of its step, in several requests and
-        from the last key backwards. A step must be safe if it is interrupted after any of them.
+        Such a store may apply a range delete before the rest of its transaction, in several
+        requests and from the last key backwards. A transaction must be safe if it is interrupted
+        after any of them.
         """
         return self.each_counts
 
-    def size_of(self, step: Operation) -> int:
-        """What a step inside another one takes of the operations."""
-        if not isinstance(step, Conditional):
-            return 2 if isinstance(step, Register) and step.rest else 1
+    def size_of(self, txn: Operation) -> int:
+        """Return how much of the operation limit a nested operation uses."""
+        if not isinstance(txn, Conditional):
+            return 2 if isinstance(txn, Register) and txn.rest else 1
         if self.each_counts:
-            found = touched(step)
-            return len(found.keys) + len(found.held)
-        return max(len(step.compares), len(step.then), len(step.otherwise))
+            access = touched(txn)
+            return len(access.keys) + len(access.held)
+        return max(len(txn.compares), len(txn.then), len(txn.otherwise))
 
     def fits(self, size: int) -> bool:
-        """Return whether a step of this size fits into a request, besides its guards."""
+        """Return whether a transaction of this size fits into a request along with its guards."""
         return size <= self.operations - _AROUND
 
-    def parts(self, steps: Sequence[Conditional]) -> Iterator[Sequence[Conditional]]:
-        """As many steps at a time as go into one, beside the comparisons around them."""
-        part: list[Conditional] = []
-        taken = 0
-        for step in steps:
-            size = self.size_of(step)
-            together = taken + size if self.each_counts else max(taken, size)
-            beside = 0 if self.each_counts else len(part) + 1
-            if part and not self.fits(together + beside):
-                yield part
-                part, together = [], size
-            part.append(step)
-            taken = together
-        if part:
-            yield part
+    def parts(self, txns: Sequence[Conditional]) -> Iterator[Sequence[Conditional]]:
+        """Group transactions into batches that each fit into one guarded outer transaction."""
+        batch: list[Conditional] = []
+        batch_size = 0
+        for txn in txns:
+            size = self.size_of(txn)
+            combined_size = batch_size + size if self.each_counts else max(batch_size, size)
+            nested_count = 0 if self.each_counts else len(batch) + 1
+            if batch and not self.fits(combined_size + nested_count):
+                yield batch
+                batch, combined_size = [], size
+            batch.append(txn)
+            batch_size = combined_size
+        if batch:
+            yield batch
 
 
 _AROUND = 4
 
 
 class KeyStore(Protocol):
-    """Opened on one event loop at a time; any number of requests go side by side.
+    """A transactional key-value store. It is open on one event loop, and allows concurrent
+    requests.
 
-    Every request raises `LogUnavailable` when there is no answer in time: it may have been done, or
-    may yet be. `LogFull` and `ConfigurationError` are raised at once, since only a person can help.
+    Every request raises `LogUnavailable` on a timeout; it may have been applied, or may still be.
+    `LogFull` and `ConfigurationError` are raised without retry, because they need an operator.
     """
 
     limits: Limits
 
     async def open(self) -> None:
-        """Connect, and see that steps are answered and permitted. Raises as requests do."""
+        """Connect, and verify that transactions are permitted. Raises like a request."""
 
     async def close(self) -> None:
-        """Requests under way fail. Harmless when closed."""
+        """Close the connections and fail the requests in progress. Idempotent."""
 
     async def perform(
-        self, step: Conditional, *, adds: bool = False, seconds: float | None = None
+        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
     ) -> Performed:
-        """Do the step, and again after a lost answer: then it finds what it has written.
+        """Execute a transaction, and retry it if the response is lost.
 
-        `adds` says that it makes the store larger, for one that has a quota.
+        A retry may see the writes of an earlier attempt. `adds` tells a store with a quota that the
+        transaction makes it larger.
         """
 
-    async def perform_once(self, step: Conditional, *, adds: bool = False) -> Performed:
-        """A single attempt, for a caller that has more to do before the next one."""
+    async def perform_once(self, txn: Conditional, *, adds: bool = False) -> Performed:
+        """Execute a transaction without retry, for a caller with work to do between attempts."""
 
     async def get(self, get: Get, *, seconds: float | None = None) -> Found:
-        """Read what was there at some moment after this was called."""
+        """Read linearizably: return the state at some time after the call began."""
 
 
 class Origin(Protocol):
-    """What a store says of itself, by which one that was restored from a copy is recognised."""
+    """The identity that a store reports, used to detect a restore from a backup."""
 
     @property
     def cluster(self) -> int:
-        """Which one it is."""
+        """The id of the cluster."""
 
     @property
     def surplus(self) -> int | None:
-        """Falls when it goes back to a copy; None where it cannot be learned."""
+        """A counter that decreases only when the store is restored; None if it is unavailable."""
 
     def continues(self, cluster: int, surplus: int | None) -> bool:
-        """Whether it knows everything that a store knew which said this of itself before."""
+        """Return whether the store has all data of one that earlier reported these values."""
 
 
 def is_passing(error: BaseException) -> bool:
-    """Whether trying again may help; else a person has to do something, or there is a bug."""
+    """Return whether a retry may succeed. Other errors need an operator, or are bugs."""
     return isinstance(error, LogUnavailable) and not isinstance(error, LogFull)

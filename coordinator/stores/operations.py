@@ -1,8 +1,8 @@
-"""What can be asked of a store of keys, and what it answers, as plain values.
+"""The operations of a key-value store and their results, as plain values.
 
-The words are those of etcd's API (https://etcd.io/docs/latest/learning/api/). Keys and values are
-bytes; revisions count the changes of the whole store and begin at 1, so that a `created` of 0 means
-that there is no such key.
+They are modelled on etcd's API (https://etcd.io/docs/latest/learning/api/). Keys and values are
+bytes. Revisions count the changes of the whole store and begin at 1, so a `created` revision of 0
+means that the key does not exist.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 
 class Target(Enum):
-    """What of a key is compared."""
+    """The property of a key that a `Compare` tests."""
 
     VERSION = 0
     CREATED = 1
@@ -23,7 +23,7 @@ class Target(Enum):
 
 
 class Relation(Enum):
-    """How it is compared with the value that is given."""
+    """The operator of a `Compare`."""
 
     EQUAL = 0
     GREATER = 1
@@ -32,10 +32,10 @@ class Relation(Enum):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """A condition on one key, or on every key from `key` up to `end` without it.
+    """A condition on one key, or on every key in the range [`key`, `end`).
 
-    `value` is bytes for `Target.VALUE`, else a number. Values are compared as bytes; a comparison
-    with the value of an absent key is false.
+    `value` is bytes for `CompareTarget.VALUE`, otherwise a number. Values are compared bytewise.
+    Any comparison with the value of an absent key is false.
     """
 
     key: bytes
@@ -46,16 +46,18 @@ class Compare(msgspec.Struct, frozen=True):
 
 
 class Put(msgspec.Struct, frozen=True):
+    """A write of one key."""
+
     key: bytes
     value: bytes
     lease: int = 0
 
 
 class Get(msgspec.Struct, frozen=True):
-    """One key, or those from `key` up to `end` without it, in the order of keys.
+    """A read of one key, or of the range [`key`, `end`) in key order.
 
-    `limit` 0 is without limit. With `keys_only` the values are empty. With a `revision` it is what
-    stood there then, unless the store has dropped that since.
+    A `limit` of 0 means no limit. With `keys_only` the values are empty. A non-zero `revision`
+    reads the state at that revision, unless the store has compacted it.
     """
 
     key: bytes
@@ -67,17 +69,19 @@ class Get(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
+    """A deletion of one key, or of the range [`key`, `end`)."""
+
     key: bytes
     end: bytes = b""
 
 
 class Conditional(msgspec.Struct, frozen=True):
-    """One atomic step: `then` where every comparison holds, else `otherwise`.
+    """An atomic transaction: `then` runs if all comparisons hold, and `otherwise` if not.
 
-    May stand inside another one, where it decides for itself. A key is written once at most in the
-    whole step, or the server refuses it. Unless it was told otherwise, a server takes 128: the most
-    comparisons or operations on one side, and on top of them those of the largest step inside. So
-    127 steps with one each fit into another, 126 with two.
+    Transactions can be nested, and each evaluates its own comparisons. The server rejects a request
+    that writes a key twice. By default etcd allows 128 operations, counted as the longest of
+    `compares`, `then` and `otherwise`, plus the count of the largest nested transaction. So a
+    transaction can hold 127 nested ones with one operation each, or 126 with two.
     """
 
     compares: tuple[Compare, ...] = ()
@@ -86,9 +90,10 @@ class Conditional(msgspec.Struct, frozen=True):
 
 
 class Register(msgspec.Struct, frozen=True, gc=False):
-    """Puts `value` under `key` unless something stands there; if it does, also `rest` at `beside`.
+    """A write of `key` if it does not exist, together with `extra_value` under `extra_key`.
 
-    As a `Conditional`, for less: there are thousands a second. An empty `rest` is not written.
+    Equivalent to a `KVTransaction` but cheaper, which matters at thousands per second. An empty
+    `extra_value` is not written.
     """
 
     key: bytes
@@ -97,10 +102,12 @@ class Register(msgspec.Struct, frozen=True, gc=False):
     rest: bytes = b""
 
 
-Operation = Union[Put, Get, Delete, Conditional, Register]  # noqa: UP007 - some come later
+Operation = Union[Put, Get, Delete, Conditional, Register]  # noqa: UP007
 
 
 class Pair(msgspec.Struct, frozen=True):
+    """A stored key and value, with the revisions at which it was created and last modified."""
+
     key: bytes
     value: bytes
     created: int
@@ -109,11 +116,11 @@ class Pair(msgspec.Struct, frozen=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The answer to a `Put`."""
+    """The result of a `Put`."""
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The answer to a `Get`; `count` is of all keys in the range, whatever the limit."""
+    """The result of a `Get`. `count` covers all keys in the range, regardless of the limit."""
 
     pairs: tuple[Pair, ...]
     count: int
@@ -121,13 +128,15 @@ class Found(msgspec.Struct, frozen=True):
 
 
 class Deleted(msgspec.Struct, frozen=True):
+    """The result of a `Delete`."""
+
     count: int
 
 
 class Performed(msgspec.Struct, frozen=True):
-    """The answer to a `Conditional`: which side was taken, and an answer for each operation of it.
+    """The result of a `KVTransaction`: the branch taken, and the result of each operation in it.
 
-    `revision` is the store's after the step; only the outermost answer has one.
+    `revision` is the store's revision after the transaction. Only the outermost result has one.
     """
 
     succeeded: bool

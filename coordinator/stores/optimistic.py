@@ -1,7 +1,7 @@
-"""Steps over a store that knows one thing: write these, if none of those has changed.
+"""Transactions emulated on a store that only offers multi-key compare-and-set.
 
-What a step names is read and judged here; the write then says on what it rests, and the whole is
-done again if somebody else was faster. ZooKeeper and Consul are such stores.
+The client reads the keys of a transaction, evaluates it locally, and writes the result on condition
+that the keys are unchanged. After a conflict it starts over. ZooKeeper and Consul are such stores.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _CONFLICT_SECONDS_MOST = 0.02
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """A key as it was read, and the `mark` by which the store tells whether it has changed.
+    """A key as it was read, with the `cas_version` that the store compares to detect a change.
 
-    A negative mark means that only the name was listed, so that the revisions are unknown.
+    A negative `cas_version` means that only the name was listed, so the revisions are unknown.
     """
 
     pair: Pair
@@ -42,25 +42,25 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 class OptimisticStore(RetryingStore):
-    """The port `KeyStore` over `_look` and `_change`, which a subclass has for its store."""
+    """A `KeyValueStore` built on the subclass's `_read_snapshot` and `_compare_and_write`."""
 
     limits: Limits
 
-    def __init__(self, place: Place, *, request_seconds: float | None = None) -> None:
+    def __init__(self, url: Place, *, request_seconds: float | None = None) -> None:
         super().__init__(request_seconds)
-        self.place = place
-        self._horizon = f"{place.prefix}/horizon".encode()
+        self.place = url
+        self._horizon = f"{url.prefix}/horizon".encode()
         self._compared: dict[bytes, Seen] = {}
-        """The few keys that steps with new records compare, as they were seen last."""
-        self._members = f"{place.prefix}/member/".encode()
+        """Cache of the few keys that guard the insertion of new records."""
+        self._members = f"{url.prefix}/member/".encode()
         self._revisions: Mapping[bytes, int] = {}
         """Last seen revisions of the horizon and the heartbeats. Only a restore lowers them."""
 
     @abstractmethod
-    async def _look(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
-        """All keys that are named, and all in the ranges that are `held` or `shown`, at one moment.
+    async def _look(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+        """Read all keys and ranges of a transaction from one snapshot.
 
-        A range that is only shown may be cut at its limit, with one more. Raises `LogUnavailable`.
+        A range that is only read may be truncated at its limit plus one. Raises `LogUnavailable`.
         """
 
     @abstractmethod
@@ -70,15 +70,20 @@ class OptimisticStore(RetryingStore):
         changed: Mapping[bytes, Pair | None],
         seconds: float,
     ) -> int | None:
-        """Write all of `changed`, where None deletes, if `unchanged` is so, where None is absent.
+        """Atomically write `changed` if the keys in `unchanged` are still as they were read.
 
-        Returns the revision of the write, or None if something had changed and nothing was done.
-        Raises `LogUnavailable` where it may have been done.
+        None means delete in `changed`, and absent in `unchanged`.
+
+        Returns:
+            The revision of the write, or None after a conflict, in which case nothing was written.
+
+        Raises:
+            LogUnavailable: The write may or may not have been applied.
         """
 
-    async def _load(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
-        """Call `_look`; a subclass that encodes values decodes them here."""
-        return await self._look(found, seconds)
+    async def _load(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+        """Call `_read_snapshot`. A subclass that encodes values decodes them here."""
+        return await self._look(access, seconds)
 
     async def _commit(
         self,
@@ -86,83 +91,90 @@ class OptimisticStore(RetryingStore):
         changed: Mapping[bytes, Pair | None],
         seconds: float,
     ) -> int | None:
-        """Call `_change`; a subclass that encodes values does so here."""
+        """Call `_compare_and_write`. A subclass that encodes values does so here."""
         return await self._change(unchanged, changed, seconds)
 
-    async def _attempt(self, step: Conditional, seconds: float) -> Performed:
+    async def _attempt(self, txn: Conditional, seconds: float) -> Performed:
         clock = asyncio.get_running_loop().time
-        until, pause = clock() + seconds, 0.001
-        found = touched(step)
-        seen = self._guess(step)
+        deadline, backoff = clock() + seconds, 0.001
+        access = touched(txn)
+        entries = self._guess(txn)
         while True:
-            if seen is None:
+            if entries is None:
                 # Reads overlap, so compare only with those that ended before this one began.
                 revisions = self._revisions
-                seen = await self._load(found, until - clock())
-                self._check_revisions(revisions, seen)
-                self._remember(step, seen)
-            snapshot = Snapshot({key: each.pair for key, each in seen.items()}, {})
-            done = snapshot.perform(step, _NEW)
+                entries = await self._load(access, deadline - clock())
+                self._check_revisions(revisions, entries)
+                self._remember(txn, entries)
+            snapshot = Snapshot({key: entry.pair for key, entry in entries.items()}, {})
+            result = snapshot.perform(txn, _NEW)
             if not snapshot.changed:
-                return done
-            unchanged = {key: seen.get(key) for key in found.keys | snapshot.changed.keys()}
-            revision = await self._write(step, found, unchanged, snapshot.changed, until)
+                return result
+            unchanged = {key: entries.get(key) for key in access.keys | snapshot.changed.keys()}
+            revision = await self._write(txn, access, unchanged, snapshot.changed, deadline)
             if revision is not None:
-                return _with_revision(done, revision)
-            seen = None
-            if clock() + pause > until:
-                raise LogUnavailable("others have always written the same keys first")
-            await asyncio.sleep(random.uniform(0, pause))
-            pause = min(pause * 2, _CONFLICT_SECONDS_MOST)
+                return _with_revision(result, revision)
+            entries = None
+            if clock() + backoff > deadline:
+                raise LogUnavailable(
+                    "write to the decision log timed out after repeated compare-and-set conflicts"
+                )
+            await asyncio.sleep(random.uniform(0, backoff))
+            backoff = min(backoff * 2, _CONFLICT_SECONDS_MOST)
 
     async def _write(
         self,
-        step: Conditional,
-        found: Touched,
+        txn: Conditional,
+        access: Touched,
         unchanged: dict[bytes, Seen | None],
         changed: dict[bytes, Pair | None],
-        until: float,
+        deadline: float,
     ) -> int | None:
-        """Apply a step. All keys that it names are written or compared in one atomic request.
+        """Apply a transaction. All its single keys are written or compared in one atomic request.
 
-        Keys of range deletes that do not fit into that request are deleted first, from the last
-        one backwards and under the step's outermost comparisons.
+        Keys of range deletes that do not fit into that request are deleted first, from the last one
+        backwards and under the transaction's outermost comparisons.
         """
         clock, maximum = asyncio.get_running_loop().time, self.limits.operations
-        if len(found.keys) > maximum:
+        if len(access.keys) > maximum:
             raise ProtocolError(
-                f"a write of {len(found.keys)} keys exceeds the limit of {maximum} in {self.place}"
+                f"a write of {len(access.keys)} keys exceeds the limit of {maximum} in {self.place}"
             )
-        guards = {each.key: unchanged[each.key] for each in step.compares if not each.end}
-        ranged = sorted(changed.keys() - found.keys)
+        guards = {
+            compare.key: unchanged[compare.key] for compare in txn.compares if not compare.end
+        }
+        ranged = sorted(changed.keys() - access.keys)
         while len(unchanged) >= maximum and ranged:  # one operation is left for `_commit`
-            part = [ranged.pop() for _ in range(min(len(ranged), max(maximum - len(guards), 1)))]
-            former = guards | {key: unchanged.pop(key) for key in part}
-            deleted = {key: changed.pop(key) for key in part}
-            revision = await self._commit(former, deleted, until - clock())
+            batch = [ranged.pop() for _ in range(min(len(ranged), max(maximum - len(guards), 1)))]
+            expected = guards | {key: unchanged.pop(key) for key in batch}
+            deleted = {key: changed.pop(key) for key in batch}
+            revision = await self._commit(expected, deleted, deadline - clock())
             if revision is None or not changed:
                 return revision
-        return await self._commit(unchanged, changed, until - clock())
+        return await self._commit(unchanged, changed, deadline - clock())
 
-    def _guess(self, step: Conditional) -> Mapping[bytes, Seen] | None:
-        """Of new records nothing has to be read: the write tells if one stands, or anything else
-        has changed.
+    def _guess(self, txn: Conditional) -> Mapping[bytes, Seen] | None:
+        """Return the cached guard keys if the transaction only inserts new records, else None.
+
+        Such a transaction needs no read: its write fails if a record exists or a guard has changed.
         """
-        if not step.then or not all(isinstance(each, Register) for each in step.then):
+        if not txn.then or not all(isinstance(operation, Register) for operation in txn.then):
             return None
-        keys = [each.key for each in step.compares]
+        keys = [operation.key for operation in txn.compares]
         if not all(key in self._compared for key in keys):
             return None
         return {key: self._compared[key] for key in keys}
 
-    def _remember(self, step: Conditional, seen: Mapping[bytes, Seen]) -> None:
-        self._compared |= {each.key: seen[each.key] for each in step.compares if each.key in seen}
+    def _remember(self, txn: Conditional, entries: Mapping[bytes, Seen]) -> None:
+        self._compared |= {
+            compare.key: entries[compare.key] for compare in txn.compares if compare.key in entries
+        }
 
-    def _check_revisions(self, before: Mapping[bytes, int], seen: Mapping[bytes, Seen]) -> None:
+    def _check_revisions(self, before: Mapping[bytes, int], entries: Mapping[bytes, Seen]) -> None:
         """Raise `StoreRolledBack` if a regularly rewritten key has an older revision again."""
         revisions = {
             key: entry.pair.modified
-            for key, entry in seen.items()
+            for key, entry in entries.items()
             if entry.mark >= 0 and (key == self._horizon or key.startswith(self._members))
         }
         if any(revision < before.get(key, 0) for key, revision in revisions.items()):
@@ -174,31 +186,31 @@ class OptimisticStore(RetryingStore):
 
 
 _NEW = -1
-"""The revision of what a step writes, until the store has said it."""
+"""Placeholder for the revision of a transaction's writes until the store reports it."""
 
 
-def _with_revision(done: Performed, revision: int) -> Performed:
-    """What a step reads of its own writes has their revision."""
-    answers = tuple(
-        _with_revision(each, revision)
-        if isinstance(each, Performed)
-        else _found(each, revision)
-        if isinstance(each, Found)
-        else each
-        for each in done.answers
+def _with_revision(result: Performed, revision: int) -> Performed:
+    """Fill in the revision wherever a transaction read its own writes."""
+    results = tuple(
+        _with_revision(nested, revision)
+        if isinstance(nested, Performed)
+        else _found(nested, revision)
+        if isinstance(nested, Found)
+        else nested
+        for nested in result.answers
     )
-    return Performed(done.succeeded, answers, revision)
+    return Performed(result.succeeded, results, revision)
 
 
-def _found(found: Found, revision: int) -> Found:
-    if all(pair.modified != _NEW for pair in found.pairs):
-        return found
+def _found(result: Found, revision: int) -> Found:
+    if all(pair.modified != _NEW for pair in result.pairs):
+        return result
     pairs = (
         pair
         if pair.modified != _NEW
         else Pair(
             pair.key, pair.value, pair.created if pair.created != _NEW else revision, revision, 1
         )
-        for pair in found.pairs
+        for pair in result.pairs
     )
-    return Found(tuple(pairs), found.count, found.more)
+    return Found(tuple(pairs), result.count, result.more)

@@ -1,7 +1,7 @@
 """Storage of values that are too large for one request, as separately written parts.
 
 The parts are written first, and then the key with their names. They are deleted after the key. An
-interruption therefore leaves unreferenced parts at worst, which `log.shared.orphans` deletes.
+interruption therefore leaves unreferenced parts at worst, which `log.kv.orphans` deletes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _PART_NAME = re.compile("((?:[0-9a-f]{2})+)-[0-9a-f]{16}")
 
 
 class ChunkedStore(OptimisticStore):
-    """An `OptimisticStore` whose `_look` and `_change` carry values in their stored form."""
+    """An `OptimisticStore` that splits large values into parts.
+
+    The subclass's `_read_snapshot` and `_compare_and_write` handle values in their stored form.
+    """
 
     inline_bytes = 60_000
     """A longer value is stored in parts of `part_bytes` each."""
@@ -39,7 +42,7 @@ class ChunkedStore(OptimisticStore):
 
     @abstractmethod
     async def _read_part(self, name: str, seconds: float) -> bytes:
-        """Return a part, or nothing if it does not exist."""
+        """Return a part, or empty bytes if it does not exist."""
 
     @abstractmethod
     async def _list_parts(self, seconds: float) -> list[str]:
@@ -59,8 +62,8 @@ class ChunkedStore(OptimisticStore):
 
     async def read_part_names(self, gets: Sequence[Get]) -> dict[bytes, tuple[str, ...]]:
         """Return the names of the parts of each key found, and possibly of neighbouring keys."""
-        found = touched(Conditional(then=tuple(gets)))
-        stored = await self._until(self._seconds, lambda seconds: self._look(found, seconds))
+        access = touched(Conditional(then=tuple(gets)))
+        stored = await self._until(self._seconds, lambda seconds: self._look(access, seconds))
         return {key: _parse_part_names(entry.pair.value) for key, entry in stored.items()}
 
     async def fence_writers(self) -> None:
@@ -80,14 +83,14 @@ class ChunkedStore(OptimisticStore):
     def _epoch_key(self) -> bytes:
         return self._key_prefix + b"part-epoch"
 
-    async def _load(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _load(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
         incomplete: set[tuple[str, ...]] = set()
         while True:
             seen: dict[bytes, Seen] = {}
-            for key, entry in (await self._look(found, seconds)).items():
+            for key, entry in (await self._look(access, seconds)).items():
                 names = _parse_part_names(entry.pair.value)
                 value = b"" if names else entry.pair.value[1:]
-                if names and found.needs_value(key):
+                if names and access.needs_value(key):
                     parts = [await self._read_part(name, seconds) for name in names]
                     # The key was deleted meanwhile. If it is still there at the next read, the
                     # value is damaged, and the checksum of its reader reports that.
@@ -126,10 +129,12 @@ class ChunkedStore(OptimisticStore):
         if len(pair.value) <= self.inline_bytes:
             return INLINE + pair.value
         owner, names = pair.key.removeprefix(self._key_prefix).hex(), []
-        for at in range(0, len(pair.value), self.part_bytes):
+        for offset in range(0, len(pair.value), self.part_bytes):
             # Never reused, so that deleting the parts of one write cannot damage another.
             names.append(f"{owner}-{secrets.token_hex(8)}")
-            await self._write_part(names[-1], pair.value[at : at + self.part_bytes], seconds)
+            await self._write_part(
+                names[-1], pair.value[offset : offset + self.part_bytes], seconds
+            )
         return _IN_PARTS + ",".join(names).encode()
 
 

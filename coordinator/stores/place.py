@@ -1,4 +1,4 @@
-"""Where a store is and how to get in, as a URL says it."""
+"""Parsing of store URLs: endpoints, key prefix, credentials and TLS files."""
 
 from __future__ import annotations
 
@@ -18,12 +18,17 @@ _FILES = {"ca": "ca", "cert": "certificate", "key": "key"}
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A subclass names its store, the beginning of its URL, and its usual port.
+    """A parsed store URL. `str()` and `repr()` omit the password.
 
-    `endpoints` are host:port. The log's keys begin with `prefix` and a slash; it has no slash at
-    its own ends. `ca`, `certificate` and `key` are paths of files in PEM format.
+    Subclasses set the store's display name, URL scheme and default port.
 
-    Shown to people it has no password.
+    Attributes:
+        endpoints: The servers, each as `host:port`.
+        prefix: All keys of the log begin with this and a slash. It has no leading or trailing
+            slash.
+        ca: Path of the CA certificate in PEM format.
+        certificate: Path of the client certificate in PEM format.
+        key: Path of the client's private key in PEM format.
     """
 
     store: ClassVar[str]
@@ -41,21 +46,25 @@ class Place(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, url: str) -> Self:
-        """`etcd://user:password@a:2379,b:2379/prefix`, or `etcds://…?ca=…&cert=…&key=…` for TLS.
+        """Parse a URL such as `etcd://user:password@a:2379,b:2379/prefix`.
 
-        Raises `ConfigurationError` that names the wrong part and the fix, never the password.
+        With TLS the form is `etcds://…?ca=…&cert=…&key=…`.
+
+        Raises:
+            ConfigurationError: The URL is invalid. The message names the invalid part and the fix,
+                never the password.
         """
         parts = _URL.fullmatch(url)
         if parts is None or parts["scheme"] not in (cls.scheme, f"{cls.scheme}s"):
             raise ConfigurationError(
-                f"a URL of {cls.store} begins with {cls.scheme}:// or {cls.scheme}s://: "
+                f"the {cls.store} URL must begin with {cls.scheme}:// or {cls.scheme}s://: "
                 f"{cls._example()}"
             )
         if parts["rest"] or "@" in parts["path"] + (parts["query"] or ""):
-            # What looks like an endpoint may be half of a password: nothing is shown.
+            # An apparent endpoint may be part of a password, so the message quotes nothing.
             raise ConfigurationError(
-                f"the URL of {cls.store} has a character that means something else there: in user, "
-                "password and prefix write / as %2F, ? as %3F, # as %23, @ as %40"
+                f"the {cls.store} URL contains an unescaped reserved character: in user, password "
+                "and prefix write / as %2F, ? as %3F, # as %23, @ as %40"
             )
         tls = parts["scheme"] != cls.scheme
         user, password = cls._credentials(parts["authority"])
@@ -81,38 +90,40 @@ class Place(msgspec.Struct, frozen=True):
 
     @classmethod
     def _credentials(cls, authority: str) -> tuple[str | None, str | None]:
-        given, found, _ = authority.rpartition("@")
-        if not found:
+        userinfo, separator, _ = authority.rpartition("@")
+        if not separator:
             return None, None
-        user, _, password = given.partition(":")
+        user, _, password = userinfo.partition(":")
         if not user or not password:
             raise ConfigurationError(
-                f"before the @ in the URL of {cls.store} there is a user, a colon and a password: "
+                f"the {cls.store} URL needs a user, a colon and a password before the @: "
                 f"{cls.scheme}://user:password@10.0.0.1:{cls.port}/shop"
             )
         return unquote(user), unquote(password)
 
     @classmethod
     def _endpoints(cls, hosts: str) -> tuple[str, ...]:
-        endpoints = tuple(cls._endpoint(each.strip()) for each in hosts.split(","))
-        twice = next((each for each in endpoints if endpoints.count(each) > 1), None)
-        if twice is not None:
+        endpoints = tuple(cls._endpoint(endpoint.strip()) for endpoint in hosts.split(","))
+        duplicate = next(
+            (endpoint for endpoint in endpoints if endpoints.count(endpoint) > 1), None
+        )
+        if duplicate is not None:
             raise ConfigurationError(
-                f"the URL of {cls.store} names {twice} twice: name each member once"
+                f"the URL of {cls.store} names {duplicate} twice: name each member once"
             )
         return endpoints
 
     @classmethod
     def _endpoint(cls, text: str) -> str:
-        """host, host:port, [IPv6] or [IPv6]:port, always with a port afterwards."""
-        found = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^\s:\[\]]+)(?::([0-9]{1,5}))?", text)
-        port = int(found[2] or cls.port) if found else 0
-        if found is None or not 0 < port < 65536:
+        """Normalize `host`, `host:port`, `[IPv6]` or `[IPv6]:port` to a form with a port."""
+        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^\s:\[\]]+)(?::([0-9]{1,5}))?", text)
+        port = int(match[2] or cls.port) if match else 0
+        if match is None or not 0 < port < 65536:
             raise ConfigurationError(
-                f"{text!r} in the URL of {cls.store} is no endpoint: expected host:port, as in "
-                f"{cls._example()}"
+                f"{text!r} in the {cls.store} URL is not a valid endpoint: expected host:port, as "
+                f"in {cls._example()}"
             )
-        return f"{found[1]}:{port}"
+        return f"{match[1]}:{port}"
 
     @classmethod
     def _prefix(cls, path: str) -> str:
@@ -126,30 +137,31 @@ class Place(msgspec.Struct, frozen=True):
 
     @classmethod
     def _files(cls, query: str, *, tls: bool) -> dict[str, str]:
-        given = dict(parse_qsl(query.removeprefix("?"), keep_blank_values=True))
-        wrong = next((each for each in given if each not in _FILES), None)
-        if wrong is not None:
+        options = dict(parse_qsl(query.removeprefix("?"), keep_blank_values=True))
+        unknown = next((option for option in options if option not in _FILES), None)
+        if unknown is not None:
             raise ConfigurationError(
-                f"unknown option {wrong!r} in the URL of {cls.store}: there are {', '.join(_FILES)}"
+                f"unknown option {unknown!r} in the {cls.store} URL: valid options are "
+                f"{', '.join(_FILES)}"
             )
-        if given and not tls:
+        if options and not tls:
             raise ConfigurationError(
-                f"{next(iter(given))} in the URL of {cls.store} has no effect without TLS: begin "
+                f"{next(iter(options))} in the URL of {cls.store} has no effect without TLS: begin "
                 f"it with {cls.scheme}s://"
             )
-        empty = next((name for name, path in given.items() if not path), None)
+        empty = next((name for name, path in options.items() if not path), None)
         if empty is not None:
             raise ConfigurationError(
                 f"{empty} in the URL of {cls.store} is empty: name a file in PEM format"
             )
-        if "key" in given and "cert" not in given:
+        if "key" in options and "cert" not in options:
             raise ConfigurationError(
                 f"key in the URL of {cls.store} needs cert: name the certificate's file"
             )
-        return {_FILES[name]: path for name, path in given.items()}
+        return {_FILES[name]: path for name, path in options.items()}
 
 
 def host_and_port(endpoint: str) -> tuple[str, int]:
-    """The two parts of host:port, without the brackets of an IPv6 address."""
+    """Split `host:port`, and strip the brackets from an IPv6 address."""
     host, _, port = endpoint.rpartition(":")
     return host.strip("[]"), int(port)

@@ -1,4 +1,4 @@
-"""Plan the range reads of a step for stores that list whole folders. Pure."""
+"""Planning of a transaction's range reads, for stores that list whole buckets. No I/O."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import NamedTuple
 from syncpoint.coordinator.stores.snapshot import Range, Touched
 
 SMALL_TABLE = 256
-"""Number of folders up to which listing all of them costs less than avoiding it."""
+"""Number of buckets up to which listing all of them costs less than avoiding it."""
 _GROWTH = 4
 
 
 class RangeRead(NamedTuple):
-    """The demand on a range: `limit` keys and one more (all if 0), with or without values."""
+    """The required part of a range: `limit` + 1 keys (all if 0), with or without values."""
 
     limit: int
     needs_values: bool
 
 
-def plan_reads(found: Touched) -> dict[Range, RangeRead]:
+def plan_reads(access: Touched) -> dict[Range, RangeRead]:
     """Return one read for each distinct range, which satisfies all operations on it."""
-    reads = dict.fromkeys(found.held, RangeRead(0, True))
-    for get in found.shown:
+    reads = dict.fromkeys(access.held, RangeRead(0, True))
+    for get in access.shown:
         limit = 0 if get.count_only else get.limit
         needs_values = not (get.keys_only or get.count_only)
         if (other := reads.get((get.key, get.end))) is not None:
@@ -31,11 +31,11 @@ def plan_reads(found: Touched) -> dict[Range, RangeRead]:
     return reads
 
 
-def choose_batch(folders_read: int, keys_found: int, limit: int, maximum: int) -> int:
-    """Estimate from the density so far how many more folders hold more than `limit` keys."""
+def choose_batch(buckets_read: int, keys_found: int, limit: int, maximum: int) -> int:
+    """Estimate from the density so far how many more buckets hold more than `limit` keys."""
     if not limit:
         return maximum
-    batch = _GROWTH * folders_read
+    batch = _GROWTH * buckets_read
     if keys_found:
-        batch = min(batch, (limit + 1 - keys_found) * folders_read // keys_found + 1)
+        batch = min(batch, (limit + 1 - keys_found) * buckets_read // keys_found + 1)
     return max(1, min(batch, maximum))

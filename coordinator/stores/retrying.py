@@ -1,4 +1,4 @@
-"""Asking a store again after a lost answer."""
+"""Retry of store requests whose response was lost."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _Result = TypeVar("_Result")
 
 
 class KeysLocked(LogUnavailable):
-    """Another transaction holds a key of the step, which did nothing. Other keys may be free."""
+    """Another transaction has locked a key that the request needs.
+
+    The request had no effect. Other keys may be free.
+    """
 
 
 async def keep_trying(
@@ -28,24 +31,29 @@ async def keep_trying(
     *,
     is_open: Callable[[], bool] = lambda: True,
 ) -> _Result:
-    """Attempt it until it is answered, the time is up, or only a person can help.
+    """Retry `attempt` with backoff until it succeeds, fails permanently or `seconds` have passed.
 
-    An attempt is told the seconds that it has.
+    `attempt` is called with its own timeout in seconds. Retrying also stops once `is_open` returns
+    False.
     """
     clock = asyncio.get_running_loop().time
-    until, pause = clock() + seconds, PAUSE_FIRST
+    deadline, backoff = clock() + seconds, PAUSE_FIRST
     while True:
         try:
-            return await attempt(min(until - clock(), ATTEMPT_SECONDS))
+            return await attempt(min(deadline - clock(), ATTEMPT_SECONDS))
         except LogUnavailable as error:
-            if not (is_open() and is_passing(error)) or clock() + pause > until:
+            if not (is_open() and is_passing(error)) or clock() + backoff > deadline:
                 raise
-        await asyncio.sleep(random.uniform(pause / 2, pause))
-        pause = min(pause * 2, PAUSE_MOST)
+        await asyncio.sleep(random.uniform(backoff / 2, backoff))
+        backoff = min(backoff * 2, PAUSE_MOST)
 
 
 def check_not_forked(process: int, client: str) -> None:
-    """A `client` belongs to the process that opened it, which is 0 before."""
+    """Raise `ConfigurationError` if a client was opened by another process.
+
+    `process` is the pid that opened it, or 0 if it has not been opened. `client` names it in the
+    message.
+    """
     if process not in (0, os.getpid()):
         raise ConfigurationError(
             f"{client} was opened before this process was forked: open one in the child"
@@ -53,28 +61,28 @@ def check_not_forked(process: int, client: str) -> None:
 
 
 class RetryingStore(ABC):
-    """The requests of the port `KeyStore`, over single attempts at a step."""
+    """Base class that implements `KeyValueStore` by retrying the subclass's `_attempt`."""
 
     def __init__(self, request_seconds: float | None) -> None:
         self._seconds = ANSWER_SECONDS if request_seconds is None else request_seconds
 
     @abstractmethod
-    async def _attempt(self, step: Conditional, seconds: float) -> Performed: ...
+    async def _attempt(self, txn: Conditional, seconds: float) -> Performed: ...
 
     def _goes_on(self) -> bool:
-        """Whether to try again after a failure."""
+        """Return whether a failed request should be retried."""
         return True
 
     async def _until(
         self, seconds: float, attempt: Callable[[float], Awaitable[_Result]]
     ) -> _Result:
-        """Ask again after a lost answer, until the time is up."""
+        """Retry `attempt` after transient failures, for up to `seconds`."""
         return await keep_trying(seconds, attempt, is_open=self._goes_on)
 
     async def _open_by(
         self, attempt: Callable[[float], Awaitable[object]], seconds: float | None = None
     ) -> None:
-        """Attempt it until it is answered; what was opened for it is closed if it never is."""
+        """Retry the `attempt` that opens the store, and close the store if it never succeeds."""
         try:
             await self._until(self._seconds if seconds is None else seconds, attempt)
         except BaseException:
@@ -85,15 +93,15 @@ class RetryingStore(ABC):
     async def close(self) -> None: ...
 
     async def perform(
-        self, step: Conditional, *, adds: bool = False, seconds: float | None = None
+        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
     ) -> Performed:
-        give_up = self._seconds if seconds is None else seconds
-        return await self._until(give_up, lambda left: self._attempt(step, left))
+        timeout = self._seconds if seconds is None else seconds
+        return await self._until(timeout, lambda remaining: self._attempt(txn, remaining))
 
-    async def perform_once(self, step: Conditional, *, adds: bool = False) -> Performed:
-        return await self._attempt(step, min(ATTEMPT_SECONDS, self._seconds))
+    async def perform_once(self, txn: Conditional, *, adds: bool = False) -> Performed:
+        return await self._attempt(txn, min(ATTEMPT_SECONDS, self._seconds))
 
     async def get(self, get: Get, *, seconds: float | None = None) -> Found:
-        (answer,) = (await self.perform(Conditional(then=(get,)), seconds=seconds)).answers
-        assert isinstance(answer, Found)
-        return answer
+        (result,) = (await self.perform(Conditional(then=(get,)), seconds=seconds)).answers
+        assert isinstance(result, Found)
+        return result

@@ -1,4 +1,4 @@
-"""What a step does to the keys that it names, for stores that only read and write. Pure."""
+"""Local evaluation of a transaction, for stores that only read and write. No I/O."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ Range = tuple[bytes, bytes]
 
 
 class Touched(msgspec.Struct):
-    """The keys and ranges that a step may look at or change.
+    """The keys and ranges that a transaction may read or write.
 
-    What is `held` must stay as it was read until the step is done. The other ranges are only shown.
+    `locked_ranges` are compared or deleted, and must not change until the transaction commits.
+    `range_reads` are only returned to the caller.
     """
 
     keys: set[bytes] = msgspec.field(default_factory=set)
@@ -41,7 +42,7 @@ class Touched(msgspec.Struct):
     """The `keys` whose values are returned or compared."""
 
     def needs_value(self, key: bytes) -> bool:
-        """Return whether the step's outcome or response depends on the value of a key."""
+        """Return whether the transaction's outcome or result depends on the value of a key."""
         return key in self.valued or any(
             get.key <= key < get.end and not (get.keys_only or get.count_only) for get in self.shown
         )
@@ -51,120 +52,124 @@ class Touched(msgspec.Struct):
         return bool(self.written or self.held)
 
 
-def touched(step: Conditional) -> Touched:
-    """All that it names, on whichever side."""
-    found = Touched()
-    _add(step, found)
-    return found
+def touched(txn: Conditional) -> Touched:
+    """Return the keys and ranges in both branches of a transaction."""
+    access = Touched()
+    _add(txn, access)
+    return access
 
 
-def _add(step: Conditional, found: Touched) -> None:
-    for compare in step.compares:
+def _add(txn: Conditional, access: Touched) -> None:
+    for compare in txn.compares:
         if compare.end:
-            found.held.add((compare.key, compare.end))
+            access.held.add((compare.key, compare.end))
         else:
-            found.keys.add(compare.key)
+            access.keys.add(compare.key)
             if compare.target is Target.VALUE:
-                found.valued.add(compare.key)
-    for operation in (*step.then, *step.otherwise):
+                access.valued.add(compare.key)
+    for operation in (*txn.then, *txn.otherwise):
         match operation:
             case Conditional():
-                _add(operation, found)
+                _add(operation, access)
             case Register():
-                _add(as_conditional(operation), found)
+                _add(as_conditional(operation), access)
             case Put():
-                found.keys.add(operation.key)
-                found.written.add(operation.key)
+                access.keys.add(operation.key)
+                access.written.add(operation.key)
             case Delete(end=b""):
-                found.keys.add(operation.key)
-                found.written.add(operation.key)
+                access.keys.add(operation.key)
+                access.written.add(operation.key)
             case Delete():
-                found.held.add((operation.key, operation.end))
+                access.held.add((operation.key, operation.end))
             case Get(end=b"", count_only=False):
-                found.keys.add(operation.key)
+                access.keys.add(operation.key)
                 if not operation.keys_only:
-                    found.valued.add(operation.key)
+                    access.valued.add(operation.key)
             case Get():
-                found.shown.append(operation)
+                access.shown.append(operation)
 
 
-def deleted(step: Conditional) -> dict[bytes, bytes]:
-    """The keys and values of a step that deletes each key if it has this value, and else reads it.
+def deleted(txn: Conditional) -> dict[bytes, bytes]:
+    """Return the keys and expected values of a transaction that consists of conditional deletes.
 
-    Empty for any other step. To take such a one twice changes nothing.
+    Each must delete its key if it has the expected value, and read it otherwise. Such a transaction
+    is idempotent. For any other transaction the result is empty.
     """
-    gone: dict[bytes, bytes] = {}
-    for each in step.then:
-        match each:
+    deletions: dict[bytes, bytes] = {}
+    for operation in txn.then:
+        match operation:
             case Conditional(
                 (Compare(key, Target.VALUE, Relation.EQUAL, bytes(value), b""),),
-                (Delete(gone_key, b""),),
+                (Delete(deleted_key, b""),),
                 (Get(),),
-            ) if key == gone_key and step.compares:
-                gone[key] = value
+            ) if key == deleted_key and txn.compares:
+                deletions[key] = value
             case _:
                 return {}
-    return gone
+    return deletions
 
 
-def as_conditional(new: Register) -> Conditional:
-    """The same in many words."""
-    is_absent = Compare(new.key, Target.CREATED, Relation.EQUAL, 0)
-    beside = (Put(new.beside, new.rest),) if new.rest else ()
-    return Conditional((is_absent,), (Put(new.key, new.value), *beside))
+def as_conditional(put: Register) -> Conditional:
+    """Return the transaction that is equivalent to a `PutIfAbsent`."""
+    is_absent = Compare(put.key, Target.CREATED, Relation.EQUAL, 0)
+    extra = (Put(put.beside, put.rest),) if put.rest else ()
+    return Conditional((is_absent,), (Put(put.key, put.value), *extra))
 
 
 class _Side(msgspec.Struct):
-    """The side that a step takes, with that of each step inside."""
+    """The branch that a transaction takes, with its nested transactions resolved likewise."""
 
     succeeded: bool
     operations: list[Put | Get | Delete | _Side]
 
 
 class Snapshot:
-    """`pairs` as they stand at one moment, and what each range that is only shown has answered."""
+    """An in-memory copy of some keys at one point in time, on which transactions are evaluated.
 
-    def __init__(self, pairs: Mapping[bytes, Pair], shown: Mapping[Get, Found]) -> None:
+    `range_results` holds the results of range reads that the store has already evaluated.
+    """
+
+    def __init__(self, pairs: Mapping[bytes, Pair], range_results: Mapping[Get, Found]) -> None:
         self.pairs = dict(pairs)
         self.changed: dict[bytes, Pair | None] = {}
-        """What a step has made of them; None is deleted."""
-        self._shown = shown
+        """The keys that transactions have changed; None means deleted."""
+        self._shown = range_results
         self._order: list[bytes] | None = None
         """The sorted keys, and possibly deleted ones; None until a range needs them."""
 
-    def perform(self, step: Conditional, revision: int) -> Performed:
-        """Every comparison is of what stood before the step; a `Get` sees what was put before."""
-        return msgspec.structs.replace(self._do(self._choose(step), revision), revision=revision)
+    def perform(self, txn: Conditional, revision: int) -> Performed:
+        """Apply a transaction. Comparisons see the state before it; a `Get` sees earlier puts."""
+        return msgspec.structs.replace(self._do(self._choose(txn), revision), revision=revision)
 
-    def _choose(self, step: Conditional) -> _Side:
-        succeeded = all(self._holds(each) for each in step.compares)
+    def _choose(self, txn: Conditional) -> _Side:
+        succeeded = all(self._holds(compare) for compare in txn.compares)
         operations: list[Put | Get | Delete | _Side] = []
-        for operation in step.then if succeeded else step.otherwise:
+        for operation in txn.then if succeeded else txn.otherwise:
             if isinstance(operation, Register):
                 operation = as_conditional(operation)
             inner = self._choose(operation) if isinstance(operation, Conditional) else operation
             operations.append(inner)
         return _Side(succeeded, operations)
 
-    def _do(self, side: _Side, revision: int) -> Performed:
-        answers: list[Reply] = []
-        for operation in side.operations:
+    def _do(self, branch: _Side, revision: int) -> Performed:
+        results: list[Reply] = []
+        for operation in branch.operations:
             match operation:
                 case Put(key, value):
-                    former = self.pairs.get(key)
-                    created = former.created if former else revision
+                    previous = self.pairs.get(key)
+                    created = previous.created if previous else revision
                     self._change(key, Pair(key, value, created, revision, 1))
-                    answers.append(Written())
+                    results.append(Written())
                 case Delete():
-                    gone = list(self._within(operation.key, operation.end))
-                    for pair in gone:
+                    deletions = list(self._within(operation.key, operation.end))
+                    for pair in deletions:
                         self._change(pair.key, None)
-                    answers.append(Deleted(len(gone)))
+                    results.append(Deleted(len(deletions)))
                 case Get():
-                    answers.append(self._find(operation))
+                    results.append(self._find(operation))
                 case _Side():
-                    answers.append(self._do(operation, revision))
-        return Performed(side.succeeded, tuple(answers))
+                    results.append(self._do(operation, revision))
+        return Performed(branch.succeeded, tuple(results))
 
     def _change(self, key: bytes, pair: Pair | None) -> None:
         if pair is None:
@@ -193,34 +198,34 @@ class Snapshot:
             return
         if self._order is None:
             self._order = sorted(self.pairs)
-        for each in self._order[bisect_left(self._order, key) : bisect_left(self._order, end)]:
-            if each in self.pairs:
-                yield self.pairs[each]
+        for candidate in self._order[bisect_left(self._order, key) : bisect_left(self._order, end)]:
+            if candidate in self.pairs:
+                yield self.pairs[candidate]
 
     def _holds(self, compare: Compare) -> bool:
         if compare.end:
-            found = self._within(compare.key, compare.end)
-            return all(_is_so(compare, pair) for pair in found)
+            pairs = self._within(compare.key, compare.end)
+            return all(_is_so(compare, pair) for pair in pairs)
         return _is_so(compare, self.pairs.get(compare.key))
 
 
 def _is_so(compare: Compare, pair: Pair | None) -> bool:
-    seen: int | bytes
+    actual: int | bytes
     if compare.target is Target.VALUE:
         if pair is None:
             return False
-        seen = pair.value
+        actual = pair.value
     elif pair is None:
-        seen = 0
+        actual = 0
     else:
-        seen = pair.created if compare.target is Target.CREATED else pair.modified
-    wanted: object = compare.value
+        actual = pair.created if compare.target is Target.CREATED else pair.modified
+    expected: object = compare.value
     match compare.relation:
         case Relation.EQUAL:
-            return seen == wanted
+            return actual == expected
         case Relation.NOT_EQUAL:
-            return seen != wanted
+            return actual != expected
         case Relation.GREATER:
-            return seen > wanted  # type: ignore[operator]
+            return actual > expected  # type: ignore[operator]
         case Relation.LESS:
-            return seen < wanted  # type: ignore[operator]
+            return actual < expected  # type: ignore[operator]

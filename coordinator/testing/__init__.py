@@ -1,14 +1,14 @@
-"""For a service's own tests: coordinators in memory, faults, crashes, rollback, `assert_atomic`.
+"""Helpers for testing a service: in-memory coordinators, fault injection and assertions.
 
-    lose_answer, refuse, unreachable   switches: a participant or the log fails at a named call
-    crash_at                           the coordinator stops dead at a named point
-    assert_atomic                      everything has ended, all of it or nothing of it
-    rolled_back                        a transaction around a whole test that is never committed
-    saga_clock                         a saga that sleeps for two days ends in milliseconds
-    assert_replays, check_replay       new code can continue the sagas that are running
+    lose_answer, refuse, unreachable   make a participant or the log fail at a named call
+    crash_at                           crash the coordinator at a named point
+    assert_atomic                      check that every transaction completed atomically
+    rolled_back                        run a whole test in a transaction that is rolled back
+    saga_clock                         a fake clock, so that a two-day sleep takes milliseconds
+    assert_replays, check_replay       check that new code can continue the running sagas
 
-Tests import all of it from `syncpoint.testing`; `docs/testing.md` shows when to use which. The
-fixtures are in `syncpoint.testing.fixtures`, the only part that needs pytest.
+Import them from `syncpoint.testing`; `docs/testing.md` explains when to use each. The fixtures are
+in `syncpoint.testing.fixtures`, the only part that needs pytest.
 """
 
 from __future__ import annotations
@@ -69,14 +69,20 @@ QUICK = Settings(
     retry_most=0.05,
     unenlisted_work="refuse",
 )
-"""Settings for tests. Failures are retried at once, the sweep runs every 50 ms, and a write beside
-the running transaction raises."""
+"""Settings for tests. Failures are retried almost immediately, the sweep runs every 50 ms, and an
+unenlisted write during a transaction raises an error.
+"""
 
 
 def coordinator(*participants: Participant, settings: Settings = QUICK) -> Coordinator:
-    """A closed coordinator on a new log in memory. The log outlives its closing and its crashes.
+    """Create a coordinator with a new in-memory log, which survives closing and simulated crashes.
 
-    The participants may be in memory (`Memory`) or real databases.
+    Args:
+        *participants: In-memory participants (`Memory`) or real databases.
+        settings: The coordinator's settings.
+
+    Returns:
+        The coordinator, not yet open.
     """
     log = f"memory:testing-{secrets.token_hex(8)}"
     return Coordinator(log, cluster="testing", participants=participants, settings=settings)

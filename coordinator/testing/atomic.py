@@ -1,4 +1,4 @@
-"""`assert_atomic`: everything has ended, all of it or nothing of it, and nothing is left behind."""
+"""`assert_atomic`: check that every transaction completed atomically and left nothing behind."""
 
 from __future__ import annotations
 
@@ -18,15 +18,20 @@ POLL_SECONDS = 0.02
 
 
 async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> None:
-    """Recover until nothing is in doubt, for at most `within` seconds, then compare with the log.
+    """Run recovery until nothing is in doubt, then check the participants against the log.
 
-    Raises `AssertionError` with what is wrong: a transaction that is in doubt or still runs, a
-    branch that ended against the decision, or a branch of a recorded commit whose participant,
-    asked once more, does not confirm it. A closed coordinator is opened for this, as a restart
-    after a crash would do.
+    A closed coordinator is opened for the check, as a restart after a crash would do. Only your own
+    queries can verify that the data is right, or that a faulty participant wrote nothing elsewhere.
 
-    Only your own queries can tell whether the amounts are right, and whether a participant with a
-    bug wrote to a wrong place.
+    Args:
+        coordinator: The coordinator to check.
+        within: Maximum number of seconds to wait for recovery.
+
+    Raises:
+        AssertionError: A transaction is in doubt or still running, a branch ended against the
+            decision, or a participant does not confirm its branch of a recorded commit.
+        TransactionError: The call was made inside a transaction.
+        ConfigurationError: The coordinator is closed and used the unnamed log `memory:`.
     """
     if running() is not None:
         raise TransactionError("assert_atomic() was called inside a transaction: leave it first")
@@ -46,7 +51,15 @@ async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> No
 
 
 def assert_atomic_blocking(coordinator: Coordinator, *, within: float = 10.0) -> None:
-    """The same for synchronous callers. A closed coordinator is closed again afterwards."""
+    """Run `assert_atomic` from synchronous code. A closed coordinator is closed again afterwards.
+
+    Args:
+        coordinator: The coordinator to check.
+        within: Maximum number of seconds to wait for recovery.
+
+    Raises:
+        AssertionError: Some transaction did not complete atomically.
+    """
     if coordinator.loop is not None:
         coordinator.blocking.run(assert_atomic(coordinator, within=within))
         return
@@ -55,61 +68,66 @@ def assert_atomic_blocking(coordinator: Coordinator, *, within: float = 10.0) ->
 
 
 async def _check(coordinator: Coordinator, within: float) -> None:
-    left = await _settle(coordinator, within)
-    if not left:
-        left = [*await _incidents(coordinator), *await _against_the_log(coordinator)]
-    if left:
-        lines = "\n- ".join(map(visible, left))
-        raise AssertionError(f"not everything ended in one way:\n- {lines}")
+    problems = await _settle(coordinator, within)
+    if not problems:
+        problems = [*await _incidents(coordinator), *await _against_the_log(coordinator)]
+    if problems:
+        lines = "\n- ".join(map(visible, problems))
+        raise AssertionError(f"not all transactions completed atomically:\n- {lines}")
 
 
 async def _settle(coordinator: Coordinator, within: float) -> list[str]:
-    """What has not ended by then; empty as soon as everything has."""
+    """Run recovery for up to `within` seconds, and describe the work that is still unfinished."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + within
+    deadline = loop.time() + within
     while True:
         try:
-            left = await _left(coordinator, await coordinator.recover())
+            problems = await _left(coordinator, await coordinator.recover())
         except LogUnavailable as error:
-            left = [f"the log does not answer: {error}"]
-        if not left or loop.time() >= until:
-            return left
+            problems = [f"the log does not answer: {error}"]
+        if not problems or loop.time() >= deadline:
+            return problems
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _left(coordinator: Coordinator, seen: Round) -> list[str]:
+async def _left(coordinator: Coordinator, sweep: Round) -> list[str]:
     engine = coordinator.engine()
     prepared: dict[TransactionId, list[str]] = {}
-    if seen.in_doubt:
+    if sweep.in_doubt:
         for name, participant in engine.participants.items():
-            if name not in seen.unreachable:
+            if name not in sweep.unreachable:
                 for branch in await participant.recover():
                     prepared.setdefault(branch.xid.transaction, []).append(name)
     return [
         *(
-            f"transaction {each} is in doubt; prepared in: {_listed(prepared.get(each, ()))}"
-            for each in sorted(seen.in_doubt)
+            f"transaction {transaction} is in doubt; prepared in: "
+            f"{_listed(prepared.get(transaction, ()))}"
+            for transaction in sorted(sweep.in_doubt)
         ),
         *(f"{driver.core!r} still runs" for driver in engine.drivers.values()),
-        *(f"{name} cannot be asked: {why}" for name, why in seen.unreachable.items()),
-        *(f"the record of {each} cannot be read: {why}" for each, why in seen.unreadable.items()),
+        *(f"{name} cannot be asked: {reason}" for name, reason in sweep.unreachable.items()),
+        *(
+            f"the record of {transaction} cannot be read: {reason}"
+            for transaction, reason in sweep.unreadable.items()
+        ),
     ]
 
 
 async def _incidents(coordinator: Coordinator) -> list[str]:
     return [
-        f"branch {each.gid} of {each.participant}: {each.kind or 'quarantined'} ({each.evidence})"
-        for each in await coordinator.engine().log.incidents()
+        f"branch {incident.gid} of {incident.participant}: "
+        f"{incident.kind or 'quarantined'} ({incident.evidence})"
+        for incident in await coordinator.engine().log.incidents()
     ]
 
 
 async def _against_the_log(coordinator: Coordinator) -> list[str]:
-    """The branches of recorded commits that did not commit, as their participants tell."""
-    wrong: list[str] = []
+    """Describe the branches of recorded commits that their participants do not confirm."""
+    problems: list[str] = []
     async for record in every_record(coordinator.engine().log, unfinished_only=False):
         if not isinstance(record, Unreadable) and _is_commit(record):
-            wrong += await _not_committed(coordinator, record)
-    return wrong
+            problems += await _not_committed(coordinator, record)
+    return problems
 
 
 def _is_commit(record: Record) -> bool:
@@ -118,25 +136,26 @@ def _is_commit(record: Record) -> bool:
 
 async def _not_committed(coordinator: Coordinator, record: Record) -> list[str]:
     participants = coordinator.engine().participants
-    wrong: list[str] = []
+    problems: list[str] = []
     for branch in record.decision.named:
-        said = ""
+        problem = ""
         participant = participants.get(branch.participant)
         if participant is None:
-            said = "there is no such participant here to be asked"
+            problem = "there is no such participant here to be asked"
         elif branch == record.decision.last_resource:
             if isinstance(participant, LastResource):
-                answer = await participant.ask(branch, commit=True)
-                said = "" if answer is Verdict.COMMIT else f"it answers {answer}"
+                verdict = await participant.ask(branch, commit=True)
+                problem = "" if verdict is Verdict.COMMIT else f"it answers {verdict}"
         else:
-            ending = await participant.commit(branch)
-            if ending.kind is not EndingKind.FINISHED:
-                said = f"{ending.kind} ({ending.evidence})"
-        if said:
-            wrong.append(
-                f"transaction {record.transaction} is committed, but {branch.participant}: {said}"
+            outcome = await participant.commit(branch)
+            if outcome.kind is not EndingKind.FINISHED:
+                problem = f"{outcome.kind} ({outcome.evidence})"
+        if problem:
+            problems.append(
+                f"transaction {record.transaction} is committed, but {branch.participant}: "
+                f"{problem}"
             )
-    return wrong
+    return problems
 
 
 def _listed(names: Iterable[str]) -> str:

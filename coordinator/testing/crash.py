@@ -1,8 +1,8 @@
-"""`crash_at`: a coordinator stops dead at a named point, inside one process.
+"""`crash_at`: simulate a coordinator crash at a named point, within the test's process.
 
-What is the same as with `kill -9`: nothing more is sent, to participants or to the log; marks that
-were not written are lost; connections break; the member is gone; whoever waits never hears. What is
-different: the code of the test lives on, and gets `Crashed` where it waited.
+As with `kill -9`, nothing more is sent to participants or the log, unwritten completion records are
+lost, connections break and the member disappears. Unlike with `kill -9`, the test keeps running,
+and code that was waiting for the coordinator gets `Crashed`.
 """
 
 from __future__ import annotations
@@ -33,28 +33,41 @@ PATIENCE_SECONDS = 5.0
 
 
 _ready: list[Crash] = []
-"""Of this process, each for a coordinator of its own: there is one handler for all."""
+"""The active crashes of this process, one per coordinator. They share one failpoint handler."""
 
 
 class Crashed(BaseException):
-    """Ends the code that runs in the crashed coordinator. `crash_at` catches it: let it pass."""
+    """Raised in code that uses a crashed coordinator. Let it propagate: `crash_at` catches it."""
 
 
 def crash_at(coordinator: Coordinator, point: str, *, occurrence: int = 1) -> Crash:
-    """Stop the coordinator dead when it reaches `point` for the `occurrence`-th time.
+    """Simulate a crash of the coordinator when it reaches a named point.
 
-    Use it as `async with crash_at(...)`, or with `with` for synchronous functions. The block ends
-    there, or waits at its end for work in the background. Afterwards the coordinator is closed. For
-    the restart open it again, or another one on the same log. Raises `AssertionError` if the point
-    was not reached, and `ConfigurationError` for one that is not in `POINTS`.
+    Use it with `async with`, or with `with` in synchronous code. The block ends at the crash; if it
+    ends first, it waits for background work to reach the point. Afterwards the coordinator is
+    closed. To simulate the restart, open it again, or open another one on the same log.
+
+    Args:
+        coordinator: The coordinator to crash.
+        point: One of `POINTS`.
+        occurrence: Crash when the point is reached this many times.
+
+    Returns:
+        The context manager.
+
+    Raises:
+        ConfigurationError: `point` is not in `POINTS`.
+        AssertionError: On leaving the block, if the point was not reached.
     """
     if point not in POINTS:
-        raise ConfigurationError(f"there is no point {point!r}: there are {', '.join(POINTS)}")
+        raise ConfigurationError(
+            f"unknown crash point {point!r}: choose one of {', '.join(POINTS)}"
+        )
     return Crash(coordinator, point, occurrence)
 
 
 class Crash:
-    """Returned by `crash_at`; `happened` tells whether the coordinator has stopped."""
+    """The context manager that `crash_at` returns."""
 
     def __init__(self, coordinator: Coordinator, point: str, occurrence: int) -> None:
         self._coordinator = coordinator
@@ -66,6 +79,7 @@ class Crash:
 
     @property
     def happened(self) -> bool:
+        """True once the coordinator has crashed."""
         return self._burial is not None
 
     async def __aenter__(self) -> Crash:
@@ -74,7 +88,7 @@ class Crash:
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
@@ -97,7 +111,7 @@ class Crash:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
@@ -141,13 +155,13 @@ class Crash:
             return
         if failpoint.owner not in (engine, *engine.drivers.values()):
             return  # another coordinator of this process
-        doomed = self._tasks(engine)
+        tasks = self._tasks(engine)
         self._reached[point] += 1
         if point == self._point and self._reached[point] == self._occurrence:
             _stop_dead(engine)
             for companion in self._coordinator.companions:
                 companion.died(Crashed("the coordinator was ended by the test"))
-            self._burial = asyncio.get_running_loop().create_task(self._bury(engine, doomed))
+            self._burial = asyncio.get_running_loop().create_task(self._bury(engine, tasks))
             raise asyncio.CancelledError
 
     def _tasks(self, engine: Engine) -> set[asyncio.Future[Any]]:
@@ -159,11 +173,11 @@ class Crash:
             tasks.add(self._coordinator._sweep)
         return tasks
 
-    async def _bury(self, engine: Engine, doomed: set[asyncio.Future[Any]]) -> None:
-        """What the operating system does for a dead process: its sockets and locks go."""
-        for task in doomed:
+    async def _bury(self, engine: Engine, tasks: set[asyncio.Future[Any]]) -> None:
+        """Release connections and locks, as the operating system does for a dead process."""
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*doomed, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         await engine.members.leave()
         await self._coordinator._release()
         self._buried.set_result(None)
@@ -175,13 +189,13 @@ def _reach(point: str) -> None:
 
 
 def _stop_dead(engine: Engine) -> None:
-    """From here on nothing that has the engine gets through to anybody."""
+    """Disable the engine, so that no code that refers to it reaches the log or a participant."""
 
     def gone(*args: object, **kwargs: object) -> NoReturn:
         raise Crashed("the coordinator was ended by the test")
 
     async def nothing() -> None:
-        """It cannot end its work in an orderly way any more."""
+        """Replace `Engine.stop`: a crashed engine cannot shut down gracefully."""
 
     for driver in list(engine.drivers.values()):
         driver.post = gone  # type: ignore[method-assign]
@@ -206,10 +220,10 @@ def _fail(waiter: asyncio.Future[Any]) -> None:
 
 
 class _Gone:
-    """Stands where the log and the participants were."""
+    """Replaces the log and the participants of a crashed engine. Any access raises `Crashed`."""
 
-    def __init__(self, gone: Any) -> None:
-        self._gone = gone
+    def __init__(self, raise_crashed: Any) -> None:
+        self._gone = raise_crashed
 
     def __getattr__(self, name: str) -> NoReturn:
         self._gone()

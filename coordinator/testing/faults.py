@@ -1,8 +1,8 @@
-"""Switches that make one participant, or the decision log, fail at a named call.
+"""Fault injection for a participant or the decision log.
 
-A switch stands in front of the methods of the object itself for the length of a `with` block. So
-the object keeps its identity, by which a transaction knows its participants, and the switch works
-for every implementation of the port and for both faces.
+A fault patches the methods of the object itself for the duration of a `with` block. The object
+keeps its identity, by which a transaction recognizes its participants. This works for every
+implementation of the interface, and for both the sync and the async API.
 """
 
 from __future__ import annotations
@@ -30,11 +30,16 @@ LOG_VERBS = tuple(
 
 
 class AnswerLost(ConnectionError):
-    """Raised by a participant while a fault is switched on."""
+    """The connection error that an injected fault raises from a participant."""
 
 
 class Fault:
-    """A fault that is switched on; `struck` is how often it has made a call fail."""
+    """An active injected fault.
+
+    Attributes:
+        what: A description of the fault.
+        struck: The number of calls that it has made fail.
+    """
 
     def __init__(self, what: str) -> None:
         self.what = what
@@ -46,25 +51,33 @@ class Fault:
 
 @contextmanager
 def lose_answer(target: Participant | Coordinator, verb: str, *, times: int = 1) -> Iterator[Fault]:
-    """Let `verb` take effect and lose its answer, the first `times` times in the block.
+    """Let a call take effect, and then fail it as if its response had been lost.
 
-    `verb` is the name of a method. Of a participant it is `prepare`, `commit`, `rollback`,
-    `commit_one_phase` or `ask`; of a coordinator, which stands for its decision log, for instance
-    `propose`. Raises `AssertionError` at the end if it was never called, since then nothing was
-    tested.
+    Args:
+        target: A participant, or a coordinator to affect its decision log.
+        verb: The name of the method. For a participant it is `prepare`, `commit`, `rollback`,
+            `commit_one_phase` or `ask`; for the log, `propose` for example.
+        times: The number of calls in the block that fail.
+
+    Yields:
+        The active fault.
+
+    Raises:
+        ConfigurationError: The target has no such method.
+        AssertionError: The method was never called in the block, so nothing was tested.
     """
     subject, name = _subject(target)
-    verbs = LOG_VERBS if isinstance(target, Coordinator) else PARTICIPANT_VERBS
-    known = [each for each in verbs if hasattr(subject, each)]
+    method_names = LOG_VERBS if isinstance(target, Coordinator) else PARTICIPANT_VERBS
+    known = [method for method in method_names if hasattr(subject, method)]
     if verb not in known:
-        raise ConfigurationError(f"{name} has no verb {verb!r}: there are {', '.join(known)}")
+        raise ConfigurationError(f"{name} has no method {verb!r}: choose one of {', '.join(known)}")
     fault = Fault(f"the answer of {name}.{verb}()")
     real: Method = getattr(subject, verb)
 
     async def lost(*args: Any, **kwargs: Any) -> Any:
-        answer = await real(*args, **kwargs)
+        result = await real(*args, **kwargs)
         if fault.struck >= times:
-            return answer
+            return result
         fault.struck += 1
         raise _error(target, f"{fault.what} was lost by the test")
 
@@ -81,14 +94,26 @@ def refuse(
     retryable: bool = False,
     times: int = 1,
 ) -> Iterator[Fault]:
-    """Have the participant vote no, the first `times` times that it is to prepare or to commit.
+    """Make a participant vote no when it is asked to prepare or to commit in one phase.
 
-    The branch is rolled back, as after every no. The caller gets `TransactionAborted` with `reason`
-    and `retryable`. Raises `AssertionError` at the end if the participant was never asked.
+    The branch is rolled back, as after any no vote, and the caller gets `TransactionAborted`.
+
+    Args:
+        participant: The participant that votes no.
+        reason: The reason in the `TransactionAborted`.
+        retryable: The value of `retryable` in the `TransactionAborted`.
+        times: The number of no votes in the block.
+
+    Yields:
+        The active fault.
+
+    Raises:
+        ConfigurationError: A coordinator was passed instead of a participant.
+        AssertionError: The participant was never asked to vote, so nothing was tested.
     """
-    given: object = participant
-    if isinstance(given, Coordinator):
-        raise ConfigurationError("refuse() takes a participant; for the log there is unreachable()")
+    target: object = participant
+    if isinstance(target, Coordinator):
+        raise ConfigurationError("refuse() takes a participant; for the log use unreachable()")
     fault = Fault(f"the refusal of {participant.name}")
     prepare = participant.prepare
 
@@ -118,22 +143,28 @@ def refuse(
 
 @contextmanager
 def unreachable(target: Participant | Coordinator) -> Iterator[Fault]:
-    """Cut off a participant, or a coordinator's log, for the length of the block.
+    """Make a participant or a coordinator's log unreachable for the duration of the block.
 
-    Of a participant the votes, the endings and the sweep's question are cut off; the statements of
-    the body still get through. Work that fails is tried again until the block has ended, so leave
-    the block before you wait for an end.
+    For a participant, the calls that vote, complete and recover branches fail; the application's
+    statements still succeed. Failed work is retried until the block ends, so leave the block before
+    you wait for a transaction to complete.
+
+    Args:
+        target: A participant, or a coordinator to affect its decision log.
+
+    Yields:
+        The active fault.
     """
     subject, name = _subject(target)
-    verbs = LOG_VERBS if isinstance(target, Coordinator) else (*PARTICIPANT_VERBS, "recover")
-    fault = Fault(f"the way to {name}")
+    method_names = LOG_VERBS if isinstance(target, Coordinator) else (*PARTICIPANT_VERBS, "recover")
+    fault = Fault(f"the connection to {name}")
 
     async def away(*args: Any, **kwargs: Any) -> Any:
         fault.struck += 1
         raise _error(target, f"{fault.what} was cut by the test")
 
-    # A verb that is not there stays absent: it tells which further ports the object has.
-    with _in_front(subject, {verb: away for verb in verbs if hasattr(subject, verb)}):
+    # Missing methods stay missing, because they show which optional interfaces the object has.
+    with _in_front(subject, {verb: away for verb in method_names if hasattr(subject, verb)}):
         yield fault
 
 
@@ -150,29 +181,30 @@ def _error(target: Participant | Coordinator, message: str) -> Exception:
 @contextmanager
 def _in_front(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
     try:
-        own = vars(subject)
+        attributes = vars(subject)
     except TypeError as error:
         raise ConfigurationError(
-            f"{subject!r} has __slots__ and can have no switches: give it a __dict__ in tests"
+            f"cannot inject faults into {subject!r}, which has __slots__: give it a __dict__ in "
+            "tests"
         ) from error
-    # What is sent without a task goes by other methods, which then cannot.
-    by_task = {f"{name}_at_once": _cannot for name in methods}
+    # Disable the fast paths, which would bypass the patched methods.
+    fast_paths = {f"{name}_at_once": _cannot for name in methods}
     methods = {
         **methods,
-        **{name: cannot for name, cannot in by_task.items() if hasattr(subject, name)},
+        **{name: stub for name, stub in fast_paths.items() if hasattr(subject, name)},
     }
-    before = {name: own[name] for name in methods if name in own}
-    own.update(methods)
+    originals = {name: attributes[name] for name in methods if name in attributes}
+    attributes.update(methods)
     try:
         yield
     finally:
         for name in methods:
-            del own[name]
-        own.update(before)
+            del attributes[name]
+        attributes.update(originals)
 
 
 def _cannot(*_: object) -> None:
-    """None: just now nothing can be sent at once."""
+    """Return None, which makes the caller fall back from the fast path."""
 
 
 def _require_struck(fault: Fault) -> None:

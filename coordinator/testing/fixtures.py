@@ -1,4 +1,4 @@
-"""The fixtures that `syncpoint.testing.fixtures` gives to pytest."""
+"""The pytest fixtures that `syncpoint.testing.fixtures` exports."""
 
 from __future__ import annotations
 
@@ -23,20 +23,26 @@ class MakeCoordinator(Protocol):
 
 @pytest.fixture
 def syncpoint_coordinator() -> Iterator[MakeCoordinator]:
-    """Makes coordinators on a log in memory; the test ends with `assert_atomic` for each of them.
+    """Provide a factory for in-memory coordinators, and run `assert_atomic` on each at teardown.
 
-    Open them with `async with`, or leave that to `blocking`, which is closed for you.
+    Open a coordinator with `async with`, or use its `blocking` API, which the fixture closes.
+
+    Yields:
+        A function with the arguments of `syncpoint.testing.coordinator`.
+
+    Raises:
+        AssertionError: At teardown, if a coordinator was left open or `assert_atomic` fails.
     """
-    made: list[Coordinator] = []
+    coordinators: list[Coordinator] = []
 
     def make(*participants: Participant, settings: Settings = testing.QUICK) -> Coordinator:
-        made.append(testing.coordinator(*participants, settings=settings))
-        return made[-1]
+        coordinators.append(testing.coordinator(*participants, settings=settings))
+        return coordinators[-1]
 
     yield make
     loop_thread = LoopThread("syncpoint-testing")
     try:
-        for coordinator in made:
+        for coordinator in coordinators:
             coordinator.blocking.close()
             if not coordinator.is_closed:
                 raise AssertionError(f"{coordinator!r} was left open: use `async with coordinator`")

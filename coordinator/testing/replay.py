@@ -38,7 +38,14 @@ async def check_replay(
 async def assert_replays(
     coordinator: Coordinator, journals: str | PathLike[str] | None = None
 ) -> ReplayReport:
-    """Run `check_replay` with the same arguments, and return its report if it has no problems.
+    """Assert that the current code can continue all unfinished sagas; see `check_replay`.
+
+    Args:
+        coordinator: The coordinator whose sagas are checked.
+        journals: A file from `syncpoint sagas export`. By default the coordinator's log is read.
+
+    Returns:
+        The report, which has no problems.
 
     Raises:
         AssertionError: The code could not continue some sagas. The message lists them.
@@ -53,5 +60,16 @@ async def assert_replays(
 def assert_replays_blocking(
     coordinator: Coordinator, journals: str | PathLike[str] | None = None
 ) -> ReplayReport:
-    """Run `assert_replays` in a thread that has no event loop."""
+    """Run `assert_replays` in a thread that has no event loop.
+
+    Args:
+        coordinator: The coordinator whose sagas are checked.
+        journals: A file from `syncpoint sagas export`. By default the coordinator's log is read.
+
+    Returns:
+        The report, which has no problems.
+
+    Raises:
+        AssertionError: The code could not continue some sagas. The message lists them.
+    """
     return asyncio.run(assert_replays(coordinator, journals))

@@ -1,4 +1,4 @@
-"""A transaction around a whole test that is never committed."""
+"""`rolled_back`: run a whole test in a transaction that is never committed."""
 
 from __future__ import annotations
 
@@ -10,19 +10,28 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 
 class _EndOfTest(Exception):
-    """Rolls back what the test did; goes no further than this file."""
+    """Raised to roll back the test's transaction. It never leaves this module."""
 
 
 @asynccontextmanager
 async def rolled_back(
     coordinator: Coordinator, *, timeout: float | None = None
 ) -> AsyncIterator[GlobalTransaction]:
-    """Roll back, at the end of the block, everything that was done in it.
+    """Run a block in a transaction that is always rolled back.
 
-    Transactional functions that the block calls join its transaction: they see each other's work,
-    never vote and never commit. With `requires_new` a function has a real transaction of its own,
-    which stays. `timeout` is the deadline of the whole block in seconds, by default the longest
-    that the settings allow. Raises what the block raises, and `TransactionAborted` at the deadline.
+    Transactional functions called in the block join its transaction: they see each other's work,
+    and never vote or commit. A function with `requires_new` has its own transaction, which does
+    commit. Exceptions from the block propagate.
+
+    Args:
+        coordinator: The coordinator that runs the transaction.
+        timeout: Seconds for the whole block. Defaults to the maximum that the settings allow.
+
+    Yields:
+        The transaction.
+
+    Raises:
+        TransactionAborted: The timeout expired.
     """
     try:
         async with coordinator.transaction(timeout=_longest(coordinator, timeout)) as transaction:
@@ -36,7 +45,18 @@ async def rolled_back(
 def rolled_back_blocking(
     coordinator: Coordinator, *, timeout: float | None = None
 ) -> Iterator[GlobalTransaction]:
-    """The same for synchronous functions, in the thread of the test."""
+    """Run a synchronous block in a transaction that is always rolled back; see `rolled_back`.
+
+    Args:
+        coordinator: The coordinator that runs the transaction.
+        timeout: Seconds for the whole block. Defaults to the maximum that the settings allow.
+
+    Yields:
+        The transaction.
+
+    Raises:
+        TransactionAborted: The timeout expired.
+    """
     longest = _longest(coordinator, timeout)
     try:
         with coordinator.blocking.transaction(timeout=longest) as transaction:

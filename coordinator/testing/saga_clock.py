@@ -1,4 +1,4 @@
-"""Time in tests of sagas: a saga that sleeps for two days ends in milliseconds."""
+"""A fake clock for saga tests, with which a two-day sleep takes milliseconds."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from syncpoint.saga.engine import SagaEngine
 from syncpoint.saga.sagas import Sagas
 
 STEP_SECONDS = 1.0
-"""So long, by the machine's clock, time waits for steps that run, before it goes on beside them."""
+"""Real time for which the fake clock waits for running steps before it advances anyway."""
 
 LOOK_SECONDS = 0.001
 _DATED = 13
-"""The characters of a run's id that tell its time."""
+"""The number of leading characters of a run id that encode its timestamp."""
 
 
 class SagaClock(Clock):
-    """`with saga_clock(coordinator) as clock:`; see there."""
+    """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`."""
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
@@ -40,16 +40,16 @@ class SagaClock(Clock):
 
     def __enter__(self) -> SagaClock:
         for coordinator in self._coordinators:
-            for each in coordinator.companions:
-                if isinstance(each, Sagas):
-                    self._before.append((each, each.go_by(self)))
+            for companion in coordinator.companions:
+                if isinstance(companion, Sagas):
+                    self._before.append((companion, companion.go_by(self)))
         if not self._before:
             raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -58,9 +58,12 @@ class SagaClock(Clock):
         self._before.clear()
 
     async def advance(self, time: timedelta | float) -> None:
-        """Let so much time pass, in seconds or as a `timedelta`, with all that is due meanwhile.
+        """Advance the clock, and fire the timers that become due in order.
 
-        Sagas do at each moment what they have to, before time goes on.
+        After each timer the sagas run until they wait again, before the clock moves on.
+
+        Args:
+            time: The duration, in seconds or as a `timedelta`.
         """
         seconds = time.total_seconds() if isinstance(time, timedelta) else time
         until_ms = self._now_ms + round(seconds * 1000)
@@ -71,7 +74,11 @@ class SagaClock(Clock):
         self._now_ms = until_ms
 
     def advance_blocking(self, time: timedelta | float) -> None:
-        """As `advance`, in a thread without an event loop."""
+        """Run `advance` from a thread that has no event loop.
+
+        Args:
+            time: The duration, in seconds or as a `timedelta`.
+        """
         self._coordinators[0].blocking.run(self.advance(time))
 
     # For sagas.
@@ -84,44 +91,44 @@ class SagaClock(Clock):
 
     def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _Alarm:
         self._set += 1
-        alarm = _Alarm(ring)
-        heappush(self._alarms, (due_ms, self._set, alarm))
+        timer = _Alarm(ring)
+        heappush(self._alarms, (due_ms, self._set, timer))
         if self._runner is None or self._runner.done():
             self._runner = asyncio.get_running_loop().create_task(self._run())
-        return alarm
+        return timer
 
     async def pause(self, seconds: float) -> None:
-        task, over = asyncio.current_task(), asyncio.get_running_loop().create_future()
+        task, elapsed = asyncio.current_task(), asyncio.get_running_loop().create_future()
         assert task is not None
-        alarm = self.ring_at(self._now_ms + round(seconds * 1000), lambda: over.set_result(None))
+        timer = self.ring_at(self._now_ms + round(seconds * 1000), lambda: elapsed.set_result(None))
         self._paused.add(task)
         try:
-            await over
+            await elapsed
         finally:
             self._paused.discard(task)
-            alarm.cancel()
+            timer.cancel()
 
     async def _run(self) -> None:
-        """While somebody waits for the end of a saga, go on to what is due next."""
+        """Skip ahead to the next timer whenever a caller is waiting for a saga to finish."""
         while self._before and self._alarms:
-            if any(each.is_waited_for for each in self._engines()):
+            if any(engine.is_waited_for for engine in self._engines()):
                 await self._rest()
-                if any(each.is_waited_for for each in self._engines()):
+                if any(engine.is_waited_for for engine in self._engines()):
                     self._ring_next()
             await asyncio.sleep(LOOK_SECONDS)
 
     def _ring_next(self) -> None:
         if self._alarms:
-            due_ms, _, alarm = heappop(self._alarms)
-            if alarm.ring is not None:
+            due_ms, _, timer = heappop(self._alarms)
+            if timer.ring is not None:
                 self._now_ms = max(self._now_ms, due_ms)
-                alarm.ring()
+                timer.ring()
 
     async def _rest(self) -> None:
-        """Until all sagas wait, or a step takes too long."""
-        until = asyncio.get_running_loop().time() + STEP_SECONDS
-        while asyncio.get_running_loop().time() < until:
-            drivers = [driver for each in self._engines() for driver in each.drivers.values()]
+        """Wait until all sagas are idle, for at most `STEP_SECONDS`."""
+        deadline = asyncio.get_running_loop().time() + STEP_SECONDS
+        while asyncio.get_running_loop().time() < deadline:
+            drivers = [driver for engine in self._engines() for driver in engine.drivers.values()]
             if not any(driver.is_at_work(self._paused) for driver in drivers):
                 return
             await asyncio.sleep(LOOK_SECONDS)
@@ -131,20 +138,27 @@ class SagaClock(Clock):
 
 
 class _Alarm:
-    """`ring` is None once it is cancelled."""
+    """A timer of the fake clock. `callback` is None once it is cancelled."""
 
-    def __init__(self, ring: Callable[[], object]) -> None:
-        self.ring: Callable[[], object] | None = ring
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self.ring: Callable[[], object] | None = callback
 
     def cancel(self) -> None:
         self.ring = None
 
 
 def saga_clock(*coordinators: Coordinator) -> SagaClock:
-    """In the block the sagas of these coordinators go by a clock that the test runs.
+    """Run the sagas of these coordinators on a fake clock, within a `with` block.
 
-    While the test waits for the end of a saga, time goes on at once to whatever a saga waits for
-    next: a sleep, the end of a timeout, another attempt of a step. Otherwise it stands still until
-    `await clock.advance(timedelta(days=2))`. Timeouts of steps are those of the machine's clock.
+    While the test waits for a saga to finish, the clock skips to the next timer: a sleep, a timeout
+    or a step's retry. Otherwise it moves only with `await clock.advance(timedelta(days=2))`. Step
+    timeouts still use the real clock.
+
+    Args:
+        *coordinators: The coordinators whose sagas use the clock.
+
+    Returns:
+        The clock, which is a context manager. Entering it raises `ConfigurationError` if no
+        coordinator has `Sagas`.
     """
     return SagaClock(coordinators)

@@ -85,7 +85,7 @@ class Codec:
     def encode(
         self, value: object, *, allow_conversion: bool = True, with_aliases: bool = False
     ) -> Encoded:
-        """Encode a value; see `Writer` for the options. Raises `CodecError`."""
+        """Encode a value; see `ValueWriter` for the options. Raises `CodecError`."""
         try:
             return self._encode(
                 value, Writer(allow_conversion=allow_conversion, with_aliases=with_aliases)

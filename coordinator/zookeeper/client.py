@@ -1,7 +1,7 @@
-"""ZooKeeper as a store of keys.
+"""A key-value store in ZooKeeper.
 
-A read is preceded by a comparison that a majority has to answer: a server that was cut off would
-otherwise show what stood before. What is read then on the same connection is at least as new.
+Each read is preceded by a check that must pass through the quorum, because a partitioned server
+would otherwise return stale data. Later reads on the same connection are at least as recent.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ _CONFLICTS = (messages.BAD_VERSION, messages.NODE_EXISTS, messages.NO_NODE, mess
 
 
 class ZooKeeper(ChunkedStore):
-    """The port `KeyStore`, over one connection to the server that answered last."""
+    """A `KeyValueStore` in ZooKeeper, over one connection to the server that responded last."""
 
     place: ZooKeeperPlace
     limits = Limits(operations=400, each_counts=True, bytes=600_000)
 
-    def __init__(self, place: ZooKeeperPlace, *, request_seconds: float | None = None) -> None:
-        super().__init__(place, request_seconds=request_seconds)
-        self._paths = Paths(place.prefix)
+    def __init__(self, url: ZooKeeperPlace, *, request_seconds: float | None = None) -> None:
+        super().__init__(url, request_seconds=request_seconds)
+        self._paths = Paths(url.prefix)
         self._lister = Lister(self._paths, self._read)
-        self._rights = messages.ANYBODY if place.user is None else messages.CREATOR
-        self._servers = list(place.endpoints)
+        self._rights = messages.ANYBODY if url.user is None else messages.CREATOR
+        self._servers = list(url.endpoints)
         random.shuffle(self._servers)
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
         self._known = 0
-        """The number of the last change that any server has told of."""
+        """The highest zxid that any server has reported."""
         self._is_open = False
         self._process = 0
-        self._attempts = f"{place.prefix}/{ATTEMPTS}/".encode()
+        self._attempts = f"{url.prefix}/{ATTEMPTS}/".encode()
 
     async def open(self) -> None:
         await self.close()
@@ -66,17 +66,17 @@ class ZooKeeper(ChunkedStore):
 
     async def _make_tables(self, seconds: float) -> None:
         root = self._paths.root
-        steps = root.strip("/").split("/")
-        parents = ["/" + "/".join(steps[:at]) for at in range(1, len(steps))]
+        segments = root.strip("/").split("/")
+        parents = ["/" + "/".join(segments[:offset]) for offset in range(1, len(segments))]
         acl = await self._choose_parent_acl(parents, seconds)
         creates = [messages.create(path, b"", acl) for path in parents]
         creates += map(self._create, (root, *(f"{root}/{table}" for table in TABLES)))
         errors = [error for error, _ in await self._ask_all(creates, seconds)]
-        # The server checks the parent's ACL before it looks for the node. So a refusal down to the
+        # The server checks the parent's ACL before it looks for the node. So a denial down to the
         # root matters only if it leaves the tables without a parent.
         if messages.NO_NODE in errors:
             self._check(next(error for error in errors if error not in (0, messages.NODE_EXISTS)))
-        for error in errors[len(steps) :]:
+        for error in errors[len(segments) :]:
             self._check(error, messages.NODE_EXISTS)
 
     async def _choose_parent_acl(self, parents: Sequence[str], seconds: float) -> bytes:
@@ -92,14 +92,14 @@ class ZooKeeper(ChunkedStore):
 
     # Reading.
 
-    async def _look(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _look(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
         # A check that the ACL of "/" refuses still passes through the quorum.
         error, _ = await self._ask(messages.together([messages.check("/")]), seconds)
         self._check(error, messages.NO_AUTH)
-        planned = plan_reads(found)
+        planned = plan_reads(access)
         ranges = dict(planned)
         while True:
-            seen, listed = await self._read_keys(found, ranges, seconds)
+            seen, listed = await self._read_keys(access, ranges, seconds)
             # Keys deleted between the listing and the read must not make a page look like the last.
             longer = {}
             for (start, end), read in ranges.items():
@@ -113,30 +113,30 @@ class ZooKeeper(ChunkedStore):
             ranges |= longer
 
     async def _read_keys(
-        self, found: Touched, ranges: Mapping[Range, RangeRead], seconds: float
+        self, access: Touched, ranges: Mapping[Range, RangeRead], seconds: float
     ) -> tuple[dict[bytes, Seen], list[bytes]]:
         """Return the keys found, and the sorted keys that were listed to have their values read."""
         # Where names suffice and are in one folder, they are listed at the same moment as the keys.
-        folders = {
-            wanted: folder
-            for wanted, read in ranges.items()
-            if not read.needs_values and (folder := self._paths.find_folder(*wanted))
+        parents = {
+            key_range: parent
+            for key_range, read in ranges.items()
+            if not read.needs_values and (parent := self._paths.find_folder(*key_range))
         }
         listed: dict[bool, set[bytes]] = {}
         for with_values in (False, True):
             limits = {
-                wanted: read.limit
-                for wanted, read in ranges.items()
-                if read.needs_values is with_values and wanted not in folders
+                key_range: read.limit
+                for key_range, read in ranges.items()
+                if read.needs_values is with_values and key_range not in parents
             }
             listed[with_values] = await self._lister.list_ranges(limits, seconds)
-        keys = [*sorted(listed[True] - found.keys), *sorted(found.keys)]
-        nodes = sorted(set(folders.values()))
+        keys = [*sorted(listed[True] - access.keys), *sorted(access.keys)]
+        nodes = sorted(set(parents.values()))
         reads = [*map(self._read_operation, keys), *map(messages.children, nodes)]
         responses = await self._read(reads, seconds)
         children = dict(zip(nodes, map(sort_names, responses[len(keys) :]), strict=True))
-        for wanted, node in folders.items():
-            names = self._lister.select(wanted, ranges[wanted].limit, node, children[node])
+        for key_range, node in parents.items():
+            names = self._lister.select(key_range, ranges[key_range].limit, node, children[node])
             listed[False].update(names)
         seen = {key: Seen(Pair(key, INLINE, 1, 1, 1), -1) for key in listed[False].difference(keys)}
         for key, response in zip(keys, responses, strict=False):
@@ -154,18 +154,18 @@ class ZooKeeper(ChunkedStore):
     async def _read(
         self, reads: Sequence[Operation], seconds: float
     ) -> list[Node | list[str] | None]:
-        answers: list[Node | list[str] | None] = []
-        for at in range(0, len(reads), _READS_MOST):
-            part = messages.together(reads[at : at + _READS_MOST], reads=True)
-            error, answer = await self._ask(part, seconds)
+        results: list[Node | list[str] | None] = []
+        for offset in range(0, len(reads), _READS_MOST):
+            part = messages.together(reads[offset : offset + _READS_MOST], reads=True)
+            error, response = await self._ask(part, seconds)
             self._check(error)
-            parsed = messages.found(answer)
-            is_large = len(answer) > _LARGE_RESPONSE
+            parsed = messages.found(response)
+            is_large = len(response) > _LARGE_RESPONSE
             try:
-                answers += await asyncio.to_thread(list, parsed) if is_large else parsed
+                results += await asyncio.to_thread(list, parsed) if is_large else parsed
             except messages.ReadFailed as failure:
                 raise self._explain(failure.code) from failure
-        return answers
+        return results
 
     # Writing.
 
@@ -190,16 +190,16 @@ class ZooKeeper(ChunkedStore):
                 operations.append(self._create(node, pair.value))
             else:
                 operations.append(messages.put(node, pair.value, seen.mark))
-        step = messages.together(operations)
+        request = messages.together(operations)
         for _ in range(2):
-            error, answer = await self._ask(step, seconds)
-            failed = error or next((each for each in messages.errors(answer) if each), 0)
+            error, response = await self._ask(request, seconds)
+            failed = error or next((code for code in messages.errors(response) if code), 0)
             if not failed:
                 return self._known
             self._check(failed, *_CONFLICTS)
             if failed != messages.NO_NODE:
                 return None
-            # Mostly it is the folder of a few seconds that is missing.
+            # Usually the bucket for the current few seconds is missing.
             await self._make_folders([key for key, seen in unchanged.items() if not seen], seconds)
         return None
 
@@ -207,7 +207,7 @@ class ZooKeeper(ChunkedStore):
         return messages.create(node, value, self._rights)
 
     def _check_operations(self, node: str, seen: Seen | None) -> list[Operation]:
-        """Something cannot be said not to exist, but be made and deleted again."""
+        """Return operations that assert a node's version, or its absence by create and delete."""
         if seen is None:
             return [self._create(node), messages.delete(node)]
         return [messages.check(node, seen.mark)]
@@ -215,23 +215,23 @@ class ZooKeeper(ChunkedStore):
     def _attempt_operations(
         self, key: bytes, seen: Seen | None, pair: Pair | None, *, is_changed: bool
     ) -> list[Operation]:
-        """An attempt is the name of a node in a folder of its own.
+        """Return the operations for an attempt key, whose value is stored as the name of a child.
 
-        Versions begin anew when a node is deleted and made again, so that one attempt could be
-        taken for another. Names hold the transaction's id, and never come again.
+        Versions restart when a node is deleted and recreated, so one attempt could be mistaken for
+        another. Names contain the transaction id and are never reused.
         """
-        folder = self._paths.where(key).node
-        old = None if seen is None else f"{folder}/{seen.pair.value.hex()}"
+        parent = self._paths.where(key).node
+        old = None if seen is None else f"{parent}/{seen.pair.value.hex()}"
         if not is_changed or (pair and seen and pair.value == INLINE + seen.pair.value):
-            return self._check_operations(folder, None) if old is None else [messages.check(old)]
+            return self._check_operations(parent, None) if old is None else [messages.check(old)]
         if pair is None:
-            return [] if old is None else [messages.delete(old), messages.delete(folder)]
-        new = self._create(f"{folder}/{pair.value.removeprefix(INLINE).hex()}")
-        return [self._create(folder), new] if old is None else [messages.delete(old), new]
+            return [] if old is None else [messages.delete(old), messages.delete(parent)]
+        new = self._create(f"{parent}/{pair.value.removeprefix(INLINE).hex()}")
+        return [self._create(parent), new] if old is None else [messages.delete(old), new]
 
     async def _make_folders(self, keys: Iterable[bytes], seconds: float) -> None:
-        folders = {self._paths.where(key).folder for key in keys} - {""}
-        creates = [messages.container(folder, self._rights) for folder in sorted(folders)]
+        parents = {self._paths.where(key).folder for key in keys} - {""}
+        creates = [messages.container(parent, self._rights) for parent in sorted(parents)]
         for error, _ in await self._ask_all(creates, seconds):
             self._check(error, messages.NODE_EXISTS)
 
@@ -248,8 +248,10 @@ class ZooKeeper(ChunkedStore):
         return sort_names(names)
 
     async def _delete_parts(self, names: Sequence[str], seconds: float) -> None:
-        for at in range(0, len(names), _READS_MOST):
-            paths = (f"{self._paths.root}/part/{name}" for name in names[at : at + _READS_MOST])
+        for offset in range(0, len(names), _READS_MOST):
+            paths = (
+                f"{self._paths.root}/part/{name}" for name in names[offset : offset + _READS_MOST]
+            )
             for error, _ in await self._ask_all([*map(messages.delete, paths)], seconds):
                 self._check(error, messages.NO_NODE)
 
@@ -261,7 +263,7 @@ class ZooKeeper(ChunkedStore):
     async def _ask_all(
         self, operations: Sequence[Operation], seconds: float
     ) -> list[tuple[int, bytes]]:
-        """Pipeline requests, and leave a server that does not answer them in time."""
+        """Pipeline requests, and disconnect from a server that does not respond in time."""
         if not operations:
             return []
         connection = await self._connected(seconds)
@@ -281,18 +283,20 @@ class ZooKeeper(ChunkedStore):
             if self._connection is None or self._connection.failure:
                 server = self._servers[0]
                 self._servers.append(self._servers.pop(0))  # the next one, if this one fails
-                part = seconds / len(self._servers)
+                connect_seconds = seconds / len(self._servers)
                 try:
-                    self._connection = await Connection.open(server, self.place, self._known, part)
+                    self._connection = await Connection.open(
+                        server, self.place, self._known, connect_seconds
+                    )
                 except SessionRefused:
-                    await self._check_not_restored(server, part)
+                    await self._check_not_restored(server, connect_seconds)
                     raise
             return self._connection
 
     async def _check_not_restored(self, server: str, seconds: float) -> None:
         """Raise `StoreRolledBack` if the server is behind this client even after a quorum write."""
-        known = self._known
-        if not known:
+        last_zxid = self._known
+        if not last_zxid:
             return
         probe = await Connection.open(server, self.place, 0, seconds)
         try:
@@ -300,10 +304,10 @@ class ZooKeeper(ChunkedStore):
             ((error, _),) = await _answered([barrier], seconds)
         finally:
             probe.close()
-        if not error and 0 < probe.latest < known:
+        if not error and 0 < probe.latest < last_zxid:
             raise StoreRolledBack(
                 f"{self.place} was restored from a backup while this process used it: its zxid "
-                f"fell from {known:#x} to {probe.latest:#x}"
+                f"fell from {last_zxid:#x} to {probe.latest:#x}"
             )
 
     def _check(self, error: int, *expected: int) -> None:
@@ -326,9 +330,9 @@ class ZooKeeper(ChunkedStore):
 
 
 async def _answered(
-    asked: Sequence[asyncio.Future[tuple[int, bytes]]], seconds: float
+    futures: Sequence[asyncio.Future[tuple[int, bytes]]], seconds: float
 ) -> list[tuple[int, bytes]]:
-    _, late = await asyncio.wait(asked, timeout=max(seconds, 0.001))
-    if late:
+    _, pending = await asyncio.wait(futures, timeout=max(seconds, 0.001))
+    if pending:
         raise LogUnavailable(f"ZooKeeper gave no answer within {seconds:.3g} s")
-    return [each.result() for each in asked]
+    return [future.result() for future in futures]

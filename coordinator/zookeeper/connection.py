@@ -1,4 +1,4 @@
-"""One session with a ZooKeeper server, on the event loop: requests are answered in their order."""
+"""An asyncio session with one ZooKeeper server."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _REFUSALS = (
 
 
 class SessionRefused(LogUnavailable):
-    """The server closed the connection during the handshake, as one does that is behind."""
+    """The server closed the connection during the handshake, for example because it is behind."""
 
 
 class Connection:
-    """`latest` is the number of the last change that its server has told of."""
+    """A session with one server. `last_zxid` is the highest zxid that the server has reported."""
 
     def __init__(
         self, endpoint: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -42,28 +42,28 @@ class Connection:
         self._waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self.failure = ""
-        """Why it serves no more."""
+        """The reason why the connection is closed; empty while it is open."""
 
     @classmethod
     async def open(
-        cls, endpoint: str, place: ZooKeeperPlace, latest: int, seconds: float
+        cls, endpoint: str, url: ZooKeeperPlace, last_zxid: int, seconds: float
     ) -> Connection:
-        """Raises `LogUnavailable`, and `ConfigurationError` where the login is refused.
+        """Connect and log in. A server that has not reached `last_zxid` closes the connection.
 
-        A server that does not know everything up to `latest` ends the connection.
+        Raises `LogUnavailable`, or `ConfigurationError` if the login is rejected.
         """
         host, port = host_and_port(endpoint)
         try:
             async with asyncio.timeout(seconds):
                 reader, writer = await asyncio.open_connection(
-                    host, port, ssl=tls_context(place), limit=_ANSWER_BYTES_MOST
+                    host, port, ssl=tls_context(url), limit=_ANSWER_BYTES_MOST
                 )
                 self = cls(endpoint, reader, writer)
                 try:
-                    writer.write(messages.connect(latest, int(_SESSION_SECONDS * 1000)))
-                    answer = await self._message()
-                    if place.user is not None and place.password is not None:
-                        writer.write(messages.log_in(place.user, place.password))
+                    writer.write(messages.connect(last_zxid, int(_SESSION_SECONDS * 1000)))
+                    response = await self._message()
+                    if url.user is not None and url.password is not None:
+                        writer.write(messages.log_in(url.user, url.password))
                         _, _, error = struct.unpack_from(">iqi", await self._message())
                         if error:
                             raise ConfigurationError(
@@ -78,11 +78,11 @@ class Connection:
             message = f"ZooKeeper at {endpoint} has reset the connection: {_REFUSALS}"
             raise SessionRefused(message) from error
         except (OSError, TimeoutError) as error:
-            why = one_line(error) or f"no answer within {seconds:.3g} s"
+            reason = one_line(error) or f"no answer within {seconds:.3g} s"
             if isinstance(error, ssl.SSLError) and is_misconfigured(error):
-                why = explain_tls_error(ZooKeeperPlace, error)
-            raise LogUnavailable(f"ZooKeeper at {endpoint} cannot be reached: {why}") from error
-        milliseconds: int = struct.unpack_from(">i", answer, 4)[0]
+                reason = explain_tls_error(ZooKeeperPlace, error)
+            raise LogUnavailable(f"ZooKeeper at {endpoint} cannot be reached: {reason}") from error
+        milliseconds: int = struct.unpack_from(">i", response, 4)[0]
         if milliseconds <= 0:
             self.close()
             raise LogUnavailable(f"ZooKeeper at {endpoint} has ended the session")
@@ -94,27 +94,30 @@ class Connection:
         return self
 
     def send(self, operation: Operation) -> asyncio.Future[tuple[int, bytes]]:
-        """The error, 0 for none, and the answer; or raises `LogUnavailable`, and it may be done."""
-        self._number = self._number % _MAX_XID + 1
-        answer: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
-        if self.failure:
-            answer.set_exception(LogUnavailable(self.failure))
-            return answer
-        self._waiting[self._number] = answer
-        self._writer.write(messages.request(self._number, operation))
-        return answer
+        """Send a request, and return a future for its error code (0 for success) and response.
 
-    def close(self, why: str = "is closed") -> None:
-        """Whoever waits hears why."""
-        self.failure = self.failure or f"the connection to ZooKeeper at {self.endpoint} {why}"
+        If the future fails with `LogUnavailable`, the request may have been applied.
+        """
+        self._number = self._number % _MAX_XID + 1
+        response: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+        if self.failure:
+            response.set_exception(LogUnavailable(self.failure))
+            return response
+        self._waiting[self._number] = response
+        self._writer.write(messages.request(self._number, operation))
+        return response
+
+    def close(self, reason: str = "is closed") -> None:
+        """Close the connection, and fail all pending requests with `reason`."""
+        self.failure = self.failure or f"the connection to ZooKeeper at {self.endpoint} {reason}"
         for task in self._tasks:
             task.cancel()
         self._writer.close()
-        waiting, self._waiting = self._waiting, {}
-        for answer in waiting.values():
-            if not answer.done():
-                answer.set_exception(LogUnavailable(self.failure))
-                answer.exception()  # who has gone since need not hear it
+        pending, self._waiting = self._waiting, {}
+        for response in pending.values():
+            if not response.done():
+                response.set_exception(LogUnavailable(self.failure))
+                response.exception()  # mark it as retrieved, in case the caller has left
 
     async def _message(self) -> bytes:
         size: int = struct.unpack(">i", await self._reader.readexactly(4))[0]
@@ -129,13 +132,13 @@ class Connection:
         try:
             while True:
                 message = await self._message()
-                number, change, error = struct.unpack_from(">iqi", message)
-                if number < 0:
-                    continue  # of a ping
-                self.latest = max(self.latest, change)
-                answer = self._waiting.pop(number)
-                if not answer.done():
-                    answer.set_result((error, message[16:]))
+                xid, zxid, error = struct.unpack_from(">iqi", message)
+                if xid < 0:
+                    continue  # response to a ping
+                self.latest = max(self.latest, zxid)
+                response = self._waiting.pop(xid)
+                if not response.done():
+                    response.set_result((error, message[16:]))
         except asyncio.IncompleteReadError:
             self.close("was lost: it has hung up")
         except (OSError, ConfigurationError, KeyError) as error:

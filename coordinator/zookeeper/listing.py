@@ -1,7 +1,7 @@
 """Range listing in ZooKeeper, which can only list all children of a node.
 
-A table has a folder for every few seconds, and so tens of thousands for a day. Their names are
-cached. The table's stat counts the children ever created, which proves whether the cache is whole.
+A table has a bucket for every few seconds, so tens of thousands per day. Their names are cached.
+The table's stat counts the children ever created, which shows whether the cache is complete.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ Read = Callable[[Sequence[Operation], float], Awaitable[list[Response]]]
 
 _MAX_BATCH = 500
 _PROBES = (range(-4, 12), range(12, 500))
-"""Where new folders are looked for, in turn, relative to the newest one that is cached."""
+"""Offsets from the newest cached bucket at which new buckets are probed, in two rounds."""
 
 
 class _Folders(NamedTuple):
-    """The sorted folders of a table as of its `stat`, and possibly some that were deleted."""
+    """The sorted buckets of a table as of its `stat`, and possibly some that were deleted."""
 
     names: list[str]
     stat: Node
@@ -35,7 +35,7 @@ class _Folders(NamedTuple):
 class Lister:
     """Finds the keys of ranges, at a cost that does not depend on the size of the table.
 
-    The exception are tables without folders, which are listed whole.
+    Tables without buckets are the exception: they are listed whole.
     """
 
     def __init__(self, paths: Paths, read: Read) -> None:
@@ -45,29 +45,29 @@ class Lister:
 
     async def list_ranges(self, limits: Mapping[Range, int], seconds: float) -> set[bytes]:
         """Return the keys of each range: all, or as many as its limit and one more."""
-        nodes = {wanted: self._paths.find_folder(*wanted) for wanted in limits}
+        nodes = {key_range: self._paths.find_folder(*key_range) for key_range in limits}
         listings: dict[str, list[str]] = {}
         await self._fetch(filter(None, nodes.values()), listings, seconds)
         keys: set[bytes] = set()
-        for wanted, limit in limits.items():
-            if (node := nodes[wanted]) is not None:
-                keys.update(self.select(wanted, limit, node, listings[node]))
-            elif table := self._paths.table_of(wanted[0]):
-                keys.update(await self._walk(table, wanted, limit, listings, seconds))
+        for key_range, limit in limits.items():
+            if (node := nodes[key_range]) is not None:
+                keys.update(self.select(key_range, limit, node, listings[node]))
+            elif table := self._paths.table_of(key_range[0]):
+                keys.update(await self._walk(table, key_range, limit, listings, seconds))
             else:
                 keys.update(await self._list_root(seconds))
         return keys
 
-    def select(self, wanted: Range, limit: int, node: str, names: Sequence[str]) -> list[bytes]:
+    def select(self, key_range: Range, limit: int, node: str, names: Sequence[str]) -> list[bytes]:
         """Return the keys of a range among the sorted children of a node."""
-        table, _, folder = node.removeprefix(f"{self._paths.root}/").partition("/")
-        prefix = "" if folder == NO_FOLDER else folder
+        table, _, bucket = node.removeprefix(f"{self._paths.root}/").partition("/")
+        prefix = "" if bucket == NO_FOLDER else bucket
         first, end = (
             bisect_left(names, bound, key=lambda leaf: prefix + leaf)
-            for bound in self._paths.bounds(*wanted)
+            for bound in self._paths.bounds(*key_range)
         )
         end = min(end, first + limit + 1) if limit else end
-        return [self._paths.key(table, folder, leaf) for leaf in names[first:end]]
+        return [self._paths.key(table, bucket, leaf) for leaf in names[first:end]]
 
     async def _list_root(self, seconds: float) -> list[bytes]:
         """Return the keys outside all tables, which show whether the prefix is in use."""
@@ -85,43 +85,54 @@ class Lister:
         return {node for node, response in zip(new, responses, strict=True) if response is None}
 
     async def _walk(
-        self, table: str, wanted: Range, limit: int, listings: dict[str, list[str]], seconds: float
+        self,
+        table: str,
+        key_range: Range,
+        limit: int,
+        listings: dict[str, list[str]],
+        seconds: float,
     ) -> list[bytes]:
-        """Read the folders of a range in order, until they have yielded enough keys."""
-        here = f"{self._paths.root}/{table}"
-        low, high = self._paths.bounds(*wanted)
+        """Read the buckets of a range in order, until they have yielded enough keys."""
+        table_path = f"{self._paths.root}/{table}"
+        low, high = self._paths.bounds(*key_range)
         cached, unfiled = None, []
         if table == CLAIMS:
-            await self._fetch([here, node := f"{here}/{NO_FOLDER}"], listings, seconds)
-            unfiled = self.select(wanted, limit, node, listings[node])
-            folders = [name for name in listings[here] if name != NO_FOLDER]
+            await self._fetch([table_path, node := f"{table_path}/{NO_FOLDER}"], listings, seconds)
+            unfiled = self.select(key_range, limit, node, listings[node])
+            buckets = [name for name in listings[table_path] if name != NO_FOLDER]
         else:
             cached = await self._list_folders(table, seconds)
-            folders = cached.names if cached else []
-        first = at = bisect_left(folders, True, key=lambda name: name >= low[: len(name)])
-        end = bisect_right(folders, high)
+            buckets = cached.names if cached else []
+        first = index = bisect_left(buckets, True, key=lambda name: name >= low[: len(name)])
+        end = bisect_right(buckets, high)
         keys: list[bytes] = []
         deleted: set[str] = set()
-        while at < end and not (limit and len(keys) > limit):
-            batch = choose_batch(at - first, len(keys), limit, _MAX_BATCH)
-            nodes = [f"{here}/{name}" for name in folders[at : min(at + batch, end)]]
+        while index < end and not (limit and len(keys) > limit):
+            batch = choose_batch(index - first, len(keys), limit, _MAX_BATCH)
+            nodes = [f"{table_path}/{name}" for name in buckets[index : min(index + batch, end)]]
             deleted |= await self._fetch(nodes, listings, seconds)
             for node in nodes:
-                keys += self.select(wanted, limit, node, listings[node])
-            at += len(nodes)
+                keys += self.select(key_range, limit, node, listings[node])
+            index += len(nodes)
         if cached and deleted and self._folders.get(table) is cached:
-            left = [name for name in folders[first:at] if f"{here}/{name}" not in deleted]
-            self._folders[table] = _Folders(folders[:first] + left + folders[at:], cached.stat)
+            remaining = [
+                name for name in buckets[first:index] if f"{table_path}/{name}" not in deleted
+            ]
+            self._folders[table] = _Folders(
+                buckets[:first] + remaining + buckets[index:], cached.stat
+            )
         return sorted(keys + unfiled)[: limit + 1 if limit else None]
 
     async def _list_folders(self, table: str, seconds: float) -> _Folders | None:
-        """Return the current folders of a table, from the cache if that can be completed."""
-        here = f"{self._paths.root}/{table}"
-        folders, current = self._folders.get(table), None
-        if folders is not None and len(folders.names) > SMALL_TABLE:
-            current = await self._complete(table, folders, seconds)
+        """Return the current buckets of a table, from the cache if that can be completed."""
+        table_path = f"{self._paths.root}/{table}"
+        buckets, current = self._folders.get(table), None
+        if buckets is not None and len(buckets.names) > SMALL_TABLE:
+            current = await self._complete(table, buckets, seconds)
         if current is None:
-            stat, names = await self._read([messages.get(here), messages.children(here)], seconds)
+            stat, names = await self._read(
+                [messages.get(table_path), messages.children(table_path)], seconds
+            )
             if not isinstance(stat, Node):
                 return None
             current = _Folders(sort_names(names), stat)
@@ -129,9 +140,9 @@ class Lister:
         return current
 
     async def _complete(self, table: str, cached: _Folders, seconds: float) -> _Folders | None:
-        """Add the folders created since; return None unless all of them were found."""
-        here = f"{self._paths.root}/{table}"
-        (stat,) = await self._read([messages.get(here)], seconds)
+        """Add the buckets created since `cached`; return None unless all of them were found."""
+        table_path = f"{self._paths.root}/{table}"
+        (stat,) = await self._read([messages.get(table_path)], seconds)
         if not isinstance(stat, Node) or stat.created != cached.stat.created:
             return None
         if stat.children_changed == cached.stat.children_changed:
@@ -146,7 +157,9 @@ class Lister:
             if len(new) >= expected:
                 break
             names = [f"{newest + offset:0{FOLDER_DIGITS[table]}x}" for offset in offsets]
-            nodes = await self._read([messages.get(f"{here}/{name}") for name in names], seconds)
+            nodes = await self._read(
+                [messages.get(f"{table_path}/{name}") for name in names], seconds
+            )
             new += [
                 name
                 for name, node in zip(names, nodes, strict=True)

@@ -1,7 +1,7 @@
-"""The few messages of ZooKeeper's protocol that a decision log needs, and their answers. Pure.
+"""Encoding and decoding of the few ZooKeeper messages that a decision log needs. No I/O.
 
-A library would bring threads, or nothing that reads several nodes at one moment. The numbers are
-those of `ZooDefs.java` in ZooKeeper's repository.
+Existing libraries either use threads or cannot read several nodes from one snapshot. The constants
+are from `ZooDefs.java` in ZooKeeper's repository.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Operation(NamedTuple):
 
 
 class Node(NamedTuple):
-    """What a read of a node's data answers."""
+    """The data and stat of a znode."""
 
     data: bytes
     created: int
@@ -55,25 +55,26 @@ class Node(NamedTuple):
 
 
 def text(value: bytes) -> bytes:
+    """Prefix bytes with their length."""
     return struct.pack(">i", len(value)) + value
 
 
 ANYBODY = struct.pack(">ii", 1, _ALL) + text(b"world") + text(b"anyone")
 CREATOR = struct.pack(">ii", 1, _ALL) + text(b"auth") + text(b"")
-"""Who is logged in, and nobody else."""
+"""Access for the authenticated user only."""
 SHARED_PARENT = (
     struct.pack(">i", 2) + CREATOR[4:] + struct.pack(">i", _READ_AND_CREATE) + ANYBODY[8:]
 )
 """All rights for the creator. Other users may list the children and add their own."""
 
 
-def connect(latest: int, milliseconds: int) -> bytes:
-    """The first message of a new session, which knows everything up to `latest`."""
-    return text(struct.pack(">iqiq", 0, latest, milliseconds, 0) + text(bytes(16)) + b"\0")
+def connect(last_zxid: int, milliseconds: int) -> bytes:
+    """Encode the request for a new session, from a client that has seen up to `last_zxid`."""
+    return text(struct.pack(">iqiq", 0, last_zxid, milliseconds, 0) + text(bytes(16)) + b"\0")
 
 
-def request(number: int, operation: Operation) -> bytes:
-    return text(struct.pack(">ii", number, operation.kind) + operation.body)
+def request(xid: int, operation: Operation) -> bytes:
+    return text(struct.pack(">ii", xid, operation.kind) + operation.body)
 
 
 def ping() -> bytes:
@@ -85,14 +86,14 @@ def log_in(user: str, password: str) -> bytes:
     return request(AUTH_XID, Operation(_AUTH, body))
 
 
-def create(path: str, value: bytes, rights: bytes) -> Operation:
-    return Operation(_CREATE, text(path.encode()) + text(value) + rights + struct.pack(">i", 0))
+def create(path: str, value: bytes, acl: bytes) -> Operation:
+    return Operation(_CREATE, text(path.encode()) + text(value) + acl + struct.pack(">i", 0))
 
 
-def container(path: str, rights: bytes) -> Operation:
-    """A folder that the server removes once it has been emptied."""
+def container(path: str, acl: bytes) -> Operation:
+    """Create a container node, which the server deletes when its last child is deleted."""
     flags = struct.pack(">i", _CONTAINER_FLAG)
-    return Operation(_CONTAINER, text(path.encode()) + text(b"") + rights + flags)
+    return Operation(_CONTAINER, text(path.encode()) + text(b"") + acl + flags)
 
 
 def get_acl(path: str) -> Operation:
@@ -101,12 +102,12 @@ def get_acl(path: str) -> Operation:
 
 def is_shared(response: bytes) -> bool:
     """Return whether the ACL in a response lets any client list and create children."""
-    at, granted = 4, 0
+    offset, granted = 4, 0
     for _ in range(_size(response, 0)):
-        permissions, start = _size(response, at), at + 4
-        at = start + 4 + _size(response, start)
-        at += 4 + _size(response, at)
-        if response[start:at] == ANYBODY[8:]:
+        permissions, start = _size(response, offset), offset + 4
+        offset = start + 4 + _size(response, start)
+        offset += 4 + _size(response, offset)
+        if response[start:offset] == ANYBODY[8:]:
             granted |= permissions
     return granted & _READ_AND_CREATE == _READ_AND_CREATE
 
@@ -132,68 +133,71 @@ def children(path: str) -> Operation:
 
 
 def together(operations: Sequence[Operation], *, reads: bool = False) -> Operation:
-    """All or nothing; of reads what all find at one moment."""
-    parts = [_HEAD.pack(each.kind, False, -1) + each.body for each in operations]
+    """Combine operations into an atomic multi, or reads into a multiRead from one snapshot."""
+    parts = [_HEAD.pack(operation.kind, False, -1) + operation.body for operation in operations]
     body = b"".join((*parts, _HEAD.pack(-1, True, -1)))
     return Operation(_MULTI_READ if reads else _MULTI, body)
 
 
-def errors(answer: bytes) -> Iterator[int]:
-    """Of operations that were refused together: 0 before the first that failed, then its own."""
-    at = 0
+def errors(response: bytes) -> Iterator[int]:
+    """Yield the error code of each operation of a multi; 0 for those before the first failure."""
+    offset = 0
     while True:
-        kind, is_last, error = _HEAD.unpack_from(answer, at)
-        at += _HEAD.size
+        kind, is_last, error = _HEAD.unpack_from(response, offset)
+        offset += _HEAD.size
         if is_last:
             return
         yield error if kind == _ERROR else 0
         if kind == _ERROR:
-            at += 4
+            offset += 4
         elif kind in (_CREATE, _CONTAINER):
-            at += 4 + _size(answer, at)
+            offset += 4 + _size(response, offset)
         elif kind == _SET:
-            at += _STAT.size
+            offset += _STAT.size
 
 
-def found(answer: bytes) -> Iterator[Node | list[str] | None]:
-    """What each read has found; None for a node that is not there. Raises `ReadFailed`."""
-    at = 0
+def found(response: bytes) -> Iterator[Node | list[str] | None]:
+    """Yield the result of each read of a multiRead; None for a missing node.
+
+    Raises `ReadFailed` for any other error.
+    """
+    offset = 0
     while True:
-        kind, is_last, _ = _HEAD.unpack_from(answer, at)
-        at += _HEAD.size
+        kind, is_last, _ = _HEAD.unpack_from(response, offset)
+        offset += _HEAD.size
         if is_last:
             return
         if kind == _ERROR:
-            if (code := _size(answer, at)) != NO_NODE:
+            if (code := _size(response, offset)) != NO_NODE:
                 raise ReadFailed(code)
-            at += 4
+            offset += 4
             yield None
         elif kind == _GET:
-            size = max(_size(answer, at), 0)
-            data = answer[at + 4 : at + 4 + size]
-            at += 4 + size
+            size = max(_size(response, offset), 0)
+            data = response[offset + 4 : offset + 4 + size]
+            offset += 4 + size
             created, modified, _, _, version, changes, *_, count, zxid = _STAT.unpack_from(
-                answer, at
+                response, offset
             )
-            at += _STAT.size
+            offset += _STAT.size
             # The stat counts creations and deletions together.
             yield Node(data, created, modified, version, count, (changes + count) // 2, zxid)
         else:
-            names, at = _names(answer, at)
+            names, offset = _names(response, offset)
             yield names
 
 
-def _names(answer: bytes, at: int) -> tuple[list[str], int]:
-    count = _size(answer, at)
-    at += 4
+def _names(response: bytes, offset: int) -> tuple[list[str], int]:
+    count = _size(response, offset)
+    offset += 4
     names = []
     for _ in range(count):
-        size = _size(answer, at)
-        names.append(answer[at + 4 : at + 4 + size].decode())
-        at += 4 + size
-    return names, at
+        size = _size(response, offset)
+        names.append(response[offset + 4 : offset + 4 + size].decode())
+        offset += 4 + size
+    return names, offset
 
 
-def _size(answer: bytes, at: int) -> int:
-    size: int = struct.unpack_from(">i", answer, at)[0]
+def _size(response: bytes, offset: int) -> int:
+    size: int = struct.unpack_from(">i", response, offset)[0]
     return size

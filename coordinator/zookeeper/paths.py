@@ -1,8 +1,8 @@
-"""Which node of ZooKeeper holds a key of the log, and which folders a range is in. Pure.
+"""Mapping of the log's keys and key ranges to znodes. No I/O.
 
-Names are hexadecimal, in the order of keys. Keys that begin with a time, as ids do, stand in
-folders of some seconds each, so that a page of them can be read without listing all; those with a
-slash in their name stand together in a folder for what is before it.
+Names are hexadecimal and sort like the keys. Keys that begin with a timestamp, as ids do, are
+grouped into bucket nodes of a few seconds each, so that a page can be read without listing the
+whole table. Claims with a slash in their name share a bucket named after the part before it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 _OF_IDS = ("record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting")
 FOLDER_DIGITS = {**dict.fromkeys(_OF_IDS, 9), "ending": 11, "gone": 11}
-"""Digits of the time that name a folder: 4 seconds of ids, and 17 minutes of other times."""
+"""Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
 ATTEMPTS, CLAIMS = "attempt", "claim"
 TABLES = (
     *FOLDER_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",
@@ -23,41 +23,41 @@ NO_FOLDER = "-"
 
 
 class Where(NamedTuple):
-    """A node, and the folder that has to be there first; empty for one that always is."""
+    """The path of a znode, and of the parent to create first; empty if the parent always exists."""
 
     node: str
     folder: str = ""
 
 
 class Paths:
-    """Of the keys below one prefix of the log."""
+    """Converts the keys below one log prefix to znode paths and back."""
 
     def __init__(self, prefix: str) -> None:
         self.root = f"/{prefix}"
         self._start = f"{prefix}/".encode()
 
     def where(self, key: bytes) -> Where:
-        """The node of a key."""
+        """Return the location of a key's znode."""
         table, slash, name = self._split(key)
         if not slash:
             return Where(f"{self.root}/{table}")
-        folder, leaf = _placed(table, name)
-        here = f"{self.root}/{table}"
+        bucket, leaf = _placed(table, name)
+        table_path = f"{self.root}/{table}"
         if table == _HOLDERS:
-            return Where(f"{here}/{leaf}", here)
+            return Where(f"{table_path}/{leaf}", table_path)
         return (
-            Where(f"{here}/{folder}/{leaf}", f"{here}/{folder}")
-            if folder
-            else Where(f"{here}/{leaf}")
+            Where(f"{table_path}/{bucket}/{leaf}", f"{table_path}/{bucket}")
+            if bucket
+            else Where(f"{table_path}/{leaf}")
         )
 
-    def key(self, table: str, folder: str, leaf: str) -> bytes:
-        """The key of a node that was listed."""
-        digits = leaf if folder == NO_FOLDER else folder + leaf
+    def key(self, table: str, bucket: str, leaf: str) -> bytes:
+        """Return the key of a listed znode."""
+        digits = leaf if bucket == NO_FOLDER else bucket + leaf
         return self._start + table.encode() + b"/" + bytes.fromhex(digits)
 
     def table_of(self, start: bytes) -> str:
-        """The table that a range is in; empty for one over all of them."""
+        """Return the table of the range that begins at `start`; empty if it spans all tables."""
         table, slash, _ = self._split(start)
         return table if slash else ""
 
@@ -70,16 +70,16 @@ class Paths:
     def find_folder(self, start: bytes, end: bytes) -> str | None:
         """Return the node whose children include a whole range, or None if there are several."""
         table = self.table_of(start)
-        here, (low, high) = f"{self.root}/{table}", self.bounds(start, end)
+        table_path, (low, high) = f"{self.root}/{table}", self.bounds(start, end)
         if size := FOLDER_DIGITS.get(table):
-            is_one = len(low) >= size and low[:size] == high[:size]
-            return f"{here}/{low[:size]}" if is_one else None
+            is_single_bucket = len(low) >= size and low[:size] == high[:size]
+            return f"{table_path}/{low[:size]}" if is_single_bucket else None
         if table == CLAIMS:
             # The name that ends with the slash is elsewhere, but no step of a saga has that one.
             before, slash, _ = bytes.fromhex(low).partition(b"/")
-            is_one = bool(slash) and high <= (before + b"0").hex()
-            return f"{here}/{(before + slash).hex()}" if is_one else None
-        return here if table else None
+            is_single_bucket = bool(slash) and high <= (before + b"0").hex()
+            return f"{table_path}/{(before + slash).hex()}" if is_single_bucket else None
+        return table_path if table else None
 
     def _split(self, key: bytes) -> tuple[str, bytes, bytes]:
         table, slash, name = key.removeprefix(self._start).partition(b"/")
@@ -87,7 +87,7 @@ class Paths:
 
 
 def _placed(table: str, name: bytes) -> tuple[str, str]:
-    """The folder of a name, and what it is called there."""
+    """Return the bucket of a key's name, and the name of its znode within that bucket."""
     digits = name.hex()
     if size := FOLDER_DIGITS.get(table):
         return digits[:size], digits[size:]

@@ -1,4 +1,4 @@
-"""Where a ZooKeeper is and how to get in, as a URL says it."""
+"""The URL of a ZooKeeper ensemble."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ class ZooKeeperPlace(Place, frozen=True):
     @classmethod
     def _prefix(cls, path: str) -> str:
         prefix = super()._prefix(path.strip())
-        steps = prefix.split("/")
-        if {"", ".", ".."} & set(steps) or steps[0] == "zookeeper" or not prefix.isprintable():
+        segments = prefix.split("/")
+        if (
+            {"", ".", ".."} & set(segments)
+            or segments[0] == "zookeeper"
+            or not prefix.isprintable()
+        ):
             raise ConfigurationError(
-                f"{prefix!r} in the URL of ZooKeeper is no path of its nodes: write one such as "
+                f"{prefix!r} in the ZooKeeper URL is not a valid znode path: write one such as "
                 f"/shop, as in {cls._example()}"
             )
         return prefix

@@ -1,4 +1,4 @@
-"""What a ZooKeeper server says of itself, in answer to the word `srvr`."""
+"""The status of a ZooKeeper server, from the four-letter command `srvr`."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ _ANSWER_BYTES_MOST = 65536
 
 
 class ServerStatus(msgspec.Struct, frozen=True):
-    """`mode` is leader, follower, observer, standalone or read-only."""
+    """A server's status. `mode` is leader, follower, observer, standalone or read-only."""
 
     version: tuple[int, int]
     mode: str
     nodes: int
 
 
-def status_of(answer: str) -> ServerStatus | None:
-    """None for a server that does not serve, or does not answer strangers."""
-    version, mode, nodes = (each.search(answer) for each in (_VERSION, _MODE, _NODES))
+def status_of(response: str) -> ServerStatus | None:
+    """Parse a `srvr` response; return None if the server is not serving or denies the command."""
+    version, mode, nodes = (pattern.search(response) for pattern in (_VERSION, _MODE, _NODES))
     if version is None or mode is None:
         return None
     count = int(nodes[1]) if nodes else 0
     return ServerStatus((int(version[1]), int(version[2])), mode[1], count)
 
 
-async def ask_status(endpoint: str, place: ZooKeeperPlace, seconds: float) -> ServerStatus | None:
-    """Raises `OSError` and `TimeoutError` when there is no server."""
+async def ask_status(endpoint: str, url: ZooKeeperPlace, seconds: float) -> ServerStatus | None:
+    """Send `srvr` to a server. Raises `OSError` or `TimeoutError` if it is unreachable."""
     host, port = host_and_port(endpoint)
     async with asyncio.timeout(seconds):
-        reader, writer = await asyncio.open_connection(host, port, ssl=tls_context(place))
+        reader, writer = await asyncio.open_connection(host, port, ssl=tls_context(url))
         try:
             writer.write(b"srvr")
-            answer = b""
-            while len(answer) < _ANSWER_BYTES_MOST and (part := await reader.read(4096)):
-                answer += part
+            response = b""
+            while len(response) < _ANSWER_BYTES_MOST and (chunk := await reader.read(4096)):
+                response += chunk
         finally:
             writer.close()
-    return status_of(answer.decode(errors="replace"))
+    return status_of(response.decode(errors="replace"))
