@@ -1,4 +1,4 @@
-"""PostgreSQL as a participant. `participants.postgres.embedded` has a server for trials."""
+"""The PostgreSQL participant. The `embedded` submodule runs a server for tests and demos."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The verbs of connections, cursors and sessions that a transaction's user must await.
+"""Wrap asynchronous methods of connections, cursors and sessions to detect a missing `await`.
 
-They are what they were, except that the transaction remembers what they return until it has begun.
+The wrappers behave like the originals, but the transaction tracks each result until it is started.
 """
 
 from __future__ import annotations
@@ -19,48 +19,48 @@ CURSOR_VERBS = (
 )
 
 
-def remembered(kind: type, names: Iterable[str], where: str) -> dict[str, Any]:
-    """These methods of the class, for one that is derived from it.
+def remembered(cls: type, names: Iterable[str], tracker_path: str) -> dict[str, Any]:
+    """Return tracking wrappers of the named methods, for use in a subclass.
 
-    `where` leads from its objects to the `HandedOut`, by the names of attributes.
+    `tracker_path` is the dotted attribute path from an instance to its tracker of awaitables.
     """
-    found = {name: getattr(kind, name) for name in names if hasattr(kind, name)}
-    return {name: _remembered(method, where) for name, method in found.items()}
+    methods = {name: getattr(cls, name) for name in names if hasattr(cls, name)}
+    return {name: _remembered(method, tracker_path) for name, method in methods.items()}
 
 
-def _remembered(method: Callable[..., Any], where: str) -> Callable[..., Any]:
-    # Every statement comes through here: this is as few calls as it can be.
+def _remembered(method: Callable[..., Any], tracker_path: str) -> Callable[..., Any]:
+    # Every statement passes through here, so keep the number of calls minimal.
     if inspect.iscoroutinefunction(method):
-        call_of = attrgetter(f"{where}.call")
+        get_call_tracker = attrgetter(f"{tracker_path}.call")
 
         def ask(self: Any, *args: Any, **options: Any) -> Any:
-            return call_of(self)(method(self, *args, **options))
+            return get_call_tracker(self)(method(self, *args, **options))
 
     else:
-        other_of = attrgetter(f"{where}.other")
+        get_other_tracker = attrgetter(f"{tracker_path}.other")
 
         def ask(self: Any, *args: Any, **options: Any) -> Any:
             block = method(self, *args, **options)
             generator = getattr(block, "gen", block)  # contextlib keeps it there
             if inspect.isasyncgen(generator):
-                other_of(self)(partial(_left, generator, _position(generator)))
+                get_other_tracker(self)(partial(_left, generator, _position(generator)))
             return block
 
     return wraps(method)(ask)
 
 
-def _left(generator: Any, first: int | None) -> str:
-    return shown(generator) if _position(generator) == first else ""
+def _left(generator: Any, initial_offset: int | None) -> str:
+    return shown(generator) if _position(generator) == initial_offset else ""
 
 
 def _position(generator: Any) -> int | None:
-    """Where it stands in its code; None once it has ended."""
+    """Return an async generator's bytecode offset, or None once it has finished."""
     return None if generator.ag_frame is None else generator.ag_frame.f_lasti
 
 
 @lru_cache(maxsize=100)
-def cursors_like(kind: type) -> type:
-    """The same class of cursors, for leases."""
-    verbs = remembered(kind, CURSOR_VERBS, "connection.terms.handed_out")
-    names = {"__slots__": (), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (kind,), {**names, **verbs})
+def cursors_like(cls: type) -> type:
+    """Return a subclass of the cursor class whose asynchronous methods are tracked."""
+    methods = remembered(cls, CURSOR_VERBS, "connection.terms.handed_out")
+    names = {"__slots__": (), "__module__": cls.__module__, "__qualname__": cls.__qualname__}
+    return type(cls.__name__, (cls,), {**names, **methods})

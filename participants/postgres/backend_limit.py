@@ -46,14 +46,17 @@ class BackendLimit:
 
     def track(self, connection: ServerConnection) -> None:
         """Count a connection until it is closed, and its backend until that has stopped."""
-        greeting = connection.greeting
+        server_info = connection.greeting
         if connection.is_pooled:
             tag = f"/* syncpoint {secrets.token_hex(6)} */ "
             connection.tag = tag.encode()
             condition = f"starts_with(query, '{tag}')"
         else:
-            began = "(extract(epoch FROM backend_start) * 1000000)::bigint"
-            condition = f"pid = {greeting.process_id:d} AND {began} = {greeting.process_began_us:d}"
+            backend_start = "(extract(epoch FROM backend_start) * 1000000)::bigint"
+            condition = (
+                f"pid = {server_info.process_id:d} AND {backend_start} = "
+                f"{server_info.process_began_us:d}"
+            )
 
         def closed(may_be_running: bool) -> None:
             self._open.discard(connection)

@@ -1,7 +1,7 @@
-"""The local transaction of a step behind its barrier, on a connection of the step's own.
+"""The local transaction in which a saga step runs behind its barrier.
 
-It is begun and ended by the verbs of the connection's own library. Whoever commits in between is
-found out by a marker: what was committed early is never taken for the whole.
+It runs on the step's own connection and uses that library's methods to begin and commit. A marker
+detects a commit inside the block, so that partial work is never recorded as the complete step.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from syncpoint.participants.postgres.replication import AWAIT_STANDBYS, UNCONFIR
 from syncpoint.participants.postgres.replies import is_replication_warning
 
 _MENDED_BY_PEOPLE = ("42P01", "42501")
-"""A table that is not there, and rights that are missing."""
+"""undefined_table and insufficient_privilege, which an operator must fix."""
 
 
 class Block:
-    """See `coordinator.barrier.Barrier`; `deadline` in seconds of the monotonic clock."""
+    """Context manager that implements `Barrier`. `deadline` is in `time.monotonic` seconds."""
 
     def __init__(
-        self, participant: str, place: Place, row: BarrierRow, deadline: float, connection: Any
+        self, participant: str, table: Place, row: BarrierRow, deadline: float, connection: Any
     ) -> None:
         self._participant = participant
-        self._place = place
+        self._place = table
         self._row = row
         self._deadline = deadline
         self._connection = connection
@@ -52,7 +52,7 @@ class Block:
         self._inside_blocking: AbstractContextManager[None] | None = None
 
     def result(self, value: bytes) -> None:
-        """See `Effect.result`."""
+        """Set the result that is stored with the step's effect."""
         self._result = value
 
     async def __aenter__(self) -> Block:
@@ -93,17 +93,17 @@ class Block:
                         await cursor.execute(self._enter(), prepare=False)
                     while cursor.nextset():
                         pass
-                    over = self._read(await cursor.fetchone())
-                    if over is not None:
+                    already_done = self._read(await cursor.fetchone())
+                    if already_done is not None:
                         await cursor.execute(AWAIT_STANDBYS, prepare=False)
-                if over is None:
+                if already_done is None:
                     with self._no_silent_end():
                         yield
                     async with driver.cursor() as cursor:
                         await cursor.execute(self._keep(), prepare=False)
                         self._refuse_unless_whole(cursor.rowcount)
-        if over is not None:
-            raise over
+        if already_done is not None:
+            raise already_done
 
     @contextmanager
     def _transaction_blocking(self) -> Iterator[None]:
@@ -114,17 +114,17 @@ class Block:
                     cursor.execute(self._enter(), prepare=False)
                 while cursor.nextset():
                     pass
-                over = self._read(cursor.fetchone())
-                if over is not None:
+                already_done = self._read(cursor.fetchone())
+                if already_done is not None:
                     cursor.execute(AWAIT_STANDBYS, prepare=False)
-            if over is None:
+            if already_done is None:
                 with self._no_silent_end():
                     yield
                 with driver.cursor() as cursor:
                     cursor.execute(self._keep(), prepare=False)
                     self._refuse_unless_whole(cursor.rowcount)
-        if over is not None:
-            raise over
+        if already_done is not None:
+            raise already_done
 
     @contextmanager
     def _require_replication(self, driver: psycopg.BaseConnection[Any]) -> Iterator[None]:
@@ -143,70 +143,71 @@ class Block:
         if cancelled:
             raise psycopg.OperationalError(f"the barrier of {self._participant} is {UNCONFIRMED}")
 
-    # The transaction itself, by whichever library the connection is of.
+    # Beginning the transaction with the connection's own library.
 
     @asynccontextmanager
     async def _begun(self) -> AsyncIterator[AsyncConnection[Any]]:
-        given = self._connection
-        if comes_from_sqlalchemy(given):
+        connection = self._connection
+        if comes_from_sqlalchemy(connection):
             from syncpoint.participants.postgres.barrier_sessions import begun
 
-            async with begun(given) as driver:
+            async with begun(connection) as driver:
                 yield driver
             return
-        if not isinstance(given, AsyncConnection):
+        if not isinstance(connection, AsyncConnection):
             raise self._unfit("`async with` needs an asynchronous connection")
-        self._refuse_unless_free(given)
-        async with given.transaction():
-            yield given
+        self._refuse_unless_free(connection)
+        async with connection.transaction():
+            yield connection
 
     @contextmanager
     def _begun_blocking(self) -> Iterator[Connection[Any]]:
-        given = self._connection
-        if comes_from_sqlalchemy(given):
+        connection = self._connection
+        if comes_from_sqlalchemy(connection):
             from syncpoint.participants.postgres.barrier_sessions import begun_blocking
 
-            with begun_blocking(given) as driver:
+            with begun_blocking(connection) as driver:
                 yield driver
             return
-        if not isinstance(given, Connection):
+        if not isinstance(connection, Connection):
             raise self._unfit("`with` needs a synchronous connection")
-        self._refuse_unless_free(given)
-        with given.transaction():
-            yield given
+        self._refuse_unless_free(connection)
+        with connection.transaction():
+            yield connection
 
-    def _unfit(self, what: str) -> ConfigurationError:
-        given = f"{type(self._connection).__module__}.{type(self._connection).__qualname__}"
+    def _unfit(self, requirement: str) -> ConfigurationError:
+        type_name = f"{type(self._connection).__module__}.{type(self._connection).__qualname__}"
         return ConfigurationError(
-            f"the barrier of {self._participant} was given a {given}: {what} of psycopg, or a "
-            "connection or session of SQLAlchemy on psycopg"
+            f"the barrier of {self._participant} was given a {type_name}: {requirement} "
+            "from psycopg, or a "
+            "SQLAlchemy connection or session that uses psycopg"
         )
 
-    def _refuse_unless_free(self, given: AsyncConnection[Any] | Connection[Any]) -> None:
-        if isinstance(given, Leased):
+    def _refuse_unless_free(self, connection: AsyncConnection[Any] | Connection[Any]) -> None:
+        if isinstance(connection, Leased):
             raise ConfigurationError(
                 f"this connection belongs to a global transaction, and the barrier of "
                 f"{self._participant} is a local one: give it a connection of the step's own, or "
                 "make the step transactional"
             )
-        refuse_unless_at_rest(self._participant, given)
+        refuse_unless_at_rest(self._participant, connection)
 
-    # What is sent, and what the answers mean.
+    # Statements and their results.
 
     def _enter(self) -> bytes:
-        left = self._deadline - time.monotonic()
-        if left <= 0:
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
-        limit_ms = max(int(left * 1000), 1)
+        limit_ms = max(int(remaining * 1000), 1)
         return self._place.enter(self._row, self._marker, limit_ms).encode()
 
     def _keep(self) -> bytes:
         return self._place.keep(self._row, self._marker, self._result).encode()
 
-    def _read(self, found: Sequence[Any] | None) -> OperationOver | None:
+    def _read(self, row: Sequence[Any] | None) -> OperationOver | None:
         """Return the exception to raise once an existing row is known to be replicated."""
-        standing, result = found or (None, None)
-        match _text(standing):
+        status, result = row or (None, None)
+        match _text(status):
             case Standing.OURS:
                 return None
             case Standing.HAPPENED:
@@ -216,8 +217,8 @@ class Block:
             case Standing.FORGOTTEN:
                 raise forgotten(self._participant, self._row)
         raise ConfigurationError(
-            f"the connection of the barrier leads to another database than {self._participant}, "
-            "where recovery would not find the step: connect it to that one"
+            f"the barrier's connection leads to a different database than {self._participant}, so "
+            "recovery would not find the step: connect it to that database"
         )
 
     @contextmanager
@@ -236,32 +237,32 @@ class Block:
 
     @contextmanager
     def _no_silent_end(self) -> Iterator[None]:
-        """psycopg takes a `Rollback` for a good end, and the step would count as done."""
+        """Turn `psycopg.Rollback` into an error, or the step would be recorded as complete."""
         try:
             yield
         except psycopg.Rollback as error:
             raise TransactionError(
-                f"psycopg.Rollback left the barrier of {self._participant}: nothing of the step "
-                "happened; raise an exception of your own to say why"
+                f"psycopg.Rollback was raised in the barrier of {self._participant}: the step had "
+                "no effect; raise your own exception to give the reason"
             ) from error
 
     def _refuse_unless_whole(self, rows: int) -> None:
         if rows != 1:
             raise TransactionError(
-                f"the transaction of the barrier of {self._participant} was ended inside its "
-                "block: the work before that stands, and the rest is rolled back. Leave the block "
-                "to commit"
+                f"the barrier transaction of {self._participant} was ended inside its block: "
+                "earlier work is not undone, and the rest is rolled back. Leave the block to "
+                "commit"
             )
 
 
 def forgotten(participant: str, row: BarrierRow) -> TransactionError:
-    """The error for an operation of a run before the horizon."""
+    """Build the error for an operation of a run that is older than the horizon."""
     return TransactionError(
-        f"{participant} accepts no more steps of saga run {row.run}: runs of its age are "
-        "forgotten. If it began just now, the clock of the process that began it is wrong"
+        f"{participant} accepts no more steps of saga run {row.run}: runs of that age have been "
+        "purged. If it has just started, the clock of the process that started it is wrong"
     )
 
 
 def _text(value: str | bytes | None) -> str:
-    """psycopg gives bytes where the session has no encoding."""
+    """Convert a column to text; psycopg returns bytes if the session has no encoding."""
     return value.decode() if isinstance(value, bytes) else value or ""

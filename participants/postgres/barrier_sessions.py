@@ -1,4 +1,4 @@
-"""Barriers on connections and sessions of SQLAlchemy, in a transaction that it begins itself."""
+"""Begin barrier transactions on SQLAlchemy connections and sessions."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from syncpoint.participants.postgres.sessions import dialect_problem
 
 
 @asynccontextmanager
-async def begun(given: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
-    """Begin a transaction and yield the connection at the bottom; the end of the block ends it.
+async def begun(candidate: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
+    """Run the block in a transaction and yield the underlying psycopg connection.
 
-    Raises `ConfigurationError` for what can have no barrier, and what SQLAlchemy raises.
+    Raises:
+        ConfigurationError: The object cannot be used for a barrier.
     """
-    target = given() if isinstance(given, async_scoped_session) else given
+    target = candidate() if isinstance(candidate, async_scoped_session) else candidate
     if not isinstance(target, AsyncSession | AsyncConnection):
         raise _unfit(target, "`async with` needs an AsyncSession or AsyncConnection")
     _refuse_unless_free(target)
@@ -33,9 +34,9 @@ async def begun(given: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
 
 
 @contextmanager
-def begun_blocking(given: Any) -> Iterator[psycopg.Connection[Any]]:
-    """The same for a synchronous session or connection."""
-    target = given() if isinstance(given, scoped_session) else given
+def begun_blocking(candidate: Any) -> Iterator[psycopg.Connection[Any]]:
+    """Run the block in a synchronous transaction and yield the psycopg connection."""
+    target = candidate() if isinstance(candidate, scoped_session) else candidate
     if not isinstance(target, Session | Connection):
         raise _unfit(target, "`with` needs a Session or Connection")
     _refuse_unless_free(target)
@@ -45,8 +46,8 @@ def begun_blocking(given: Any) -> Iterator[psycopg.Connection[Any]]:
         yield _in_transactions(connection.connection.driver_connection)
 
 
-def _unfit(target: object, what: str) -> ConfigurationError:
-    return ConfigurationError(f"a barrier was given a {type(target).__name__}: {what}")
+def _unfit(target: object, requirement: str) -> ConfigurationError:
+    return ConfigurationError(f"a barrier was given a {type(target).__name__}: {requirement}")
 
 
 def _refuse_unless_free(target: Any) -> None:
@@ -63,10 +64,10 @@ def _check_dialect(connection: Connection | None) -> None:
 
 
 def _in_transactions(driver: Any) -> Any:
-    """Else each statement would be committed by itself, the row of the barrier before the work."""
+    """Return the connection; in autocommit mode the barrier row would commit before the work."""
     if driver.autocommit:
         raise ConfigurationError(
-            "a barrier cannot use this connection: it has isolation level AUTOCOMMIT; take that "
-            "away"
+            "a barrier cannot use this connection: it has isolation level AUTOCOMMIT; remove "
+            "that setting"
         )
     return driver

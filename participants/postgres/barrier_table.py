@@ -1,11 +1,11 @@
-"""The table of barriers: its SQL. Nothing here connects.
+"""SQL for the barrier table. No I/O.
 
-A row stands for an operation of a saga's step: with its result if it has happened, with none if it
-was closed. One row more, of no run, holds the horizon: nothing of a run before it is let in.
+Each row represents one operation of a saga step. It has a result if the operation ran, and NULL if
+it was closed. One extra row holds the horizon: operations of older runs are rejected.
 
-Whoever inserts a row reads the horizon afterwards, in a statement of its own, which under READ
-COMMITTED sees what was committed meanwhile. The horizon is raised before rows are deleted. So who
-could insert a row because the former one had been deleted also sees the horizon that allowed it.
+After inserting a row, a transaction reads the horizon in a separate statement, which under READ
+COMMITTED sees the latest commits. The horizon is raised before rows are deleted. So a transaction
+whose insert succeeded only because the old row was deleted also sees the raised horizon.
 """
 
 from __future__ import annotations
@@ -29,51 +29,54 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 
 GRANT = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {TABLE} TO"
-"""For the role of the participant, and for those of the connections that steps use."""
+"""Privileges for the participant's role and for the roles that steps connect as."""
 
 FIND = f"""
 SELECT quote_ident(nspname) || '.' || quote_ident(relname)
   FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
  WHERE pg_class.oid = to_regclass('{TABLE}')
 """
-"""The table's whole name, so that a step's connection may have another search path."""
+"""Query for the table's qualified name; a step's connection may have another search path."""
 
 _NO_RUN = "00000000-0000-0000-0000-000000000000"
 _HORIZON = f"run = '{_NO_RUN}' AND step = '' AND operation = ''"
 
 
 class Standing(StrEnum):
-    """How an operation stands, as somebody sees it who has just tried to insert its row."""
+    """The status of an operation, as seen after an attempt to insert its row."""
 
     OURS = "ours"
-    """The row is new: nobody else was here."""
+    """This transaction inserted the row."""
     HAPPENED = "happened"
     CLOSED = "closed"
     FORGOTTEN = "forgotten"
-    """The run is before the horizon."""
+    """The run is older than the horizon."""
     ELSEWHERE = "elsewhere"
     """The connection leads to another database."""
 
 
 class Place:
-    """The table of one database, by its whole `name`; the database by its name and its cluster.
+    """Statement builder for the barrier table of one database.
 
-    A cluster that has a copy beside it is also known by its present `life`.
+    `name` is schema-qualified. The statements verify the database name and system identifier, and
+    also the incarnation if the server has a clone.
     """
 
-    def __init__(self, name: str, database: str, system_identifier: int, life: int = 0) -> None:
+    def __init__(
+        self, name: str, database: str, system_identifier: int, incarnation: int = 0
+    ) -> None:
         self._table = name
         self._here = (
             f"current_database() = {quoted(database)} AND {system_identifier:d} = "
             "(SELECT system_identifier FROM pg_control_system())"
         )
-        if life:
-            self._here += f" AND {LIFE} = {life:d}"
+        if incarnation:
+            self._here += f" AND {LIFE} = {incarnation:d}"
 
     def enter(self, row: BarrierRow, marker: str, limit_ms: int) -> str:
-        """Begin an operation, in the first statements of its transaction; the last answer counts.
+        """Build the statements that start an operation; the last one returns its status.
 
-        The marker, hexadecimal digits, is gone if somebody ends the transaction by text.
+        `marker` is a hexadecimal string, set locally so that a raw COMMIT or ROLLBACK clears it.
         """
         return "; ".join(
             (
@@ -89,7 +92,7 @@ class Place:
         )
 
     def close(self, row: BarrierRow, limit_ms: int) -> str:
-        """Let an operation never begin, unless it has; a transaction of its own."""
+        """Build a transaction that prevents an operation from starting, unless it already has."""
         return LABEL + "; ".join(
             (
                 "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE",
@@ -107,7 +110,7 @@ class Place:
         )
 
     def _found(self, row: BarrierRow) -> str:
-        """How the operation stands, as a `Standing`, and the result in hexadecimal digits."""
+        """Build the query for the operation's `BarrierStatus` and its hex-encoded result."""
         horizon = f"SELECT encode(result, 'hex')::uuid FROM {self._table} WHERE {_HORIZON}"
         return (
             f"SELECT CASE WHEN NOT ({self._here}) THEN '{Standing.ELSEWHERE}' "
@@ -120,7 +123,7 @@ class Place:
         )
 
     def keep(self, row: BarrierRow, marker: str, result: bytes) -> str:
-        """Write the result beside the effect; no row says that the transaction was ended."""
+        """Build the UPDATE that stores the result; it matches no row if the marker is gone."""
         return (
             f"UPDATE {self._table} SET result = decode('{result.hex()}', 'hex') "
             f"WHERE (run, step, operation) = ({_key(row)}) "
@@ -140,7 +143,7 @@ class Place:
         )
 
     def delete(self, before: RunId, limit: int) -> str:
-        """To be sent when the horizon stands."""
+        """Build the DELETE of old rows. The horizon must have been raised first."""
         return (
             f"DELETE FROM {self._table} WHERE (run, step, operation) IN "
             f"(SELECT run, step, operation FROM {self._table} "
@@ -149,7 +152,7 @@ class Place:
 
 
 def quoted(text: str) -> str:
-    """As a literal that means the same under every setting and encoding of the session."""
+    """Return a SQL literal that is independent of the session's settings and encoding."""
     return f"convert_from(decode('{text.encode().hex()}', 'hex'), 'UTF8')"
 
 

@@ -1,6 +1,6 @@
-"""Barriers in a PostgreSQL database: see `coordinator.barrier`.
+"""Saga barriers in a PostgreSQL database; see `coordinator.barrier`.
 
-What a step does runs on a connection of its own; what closes and forgets runs on the participant's.
+A step runs on its own connection. Closing and purging barriers use the participant's connections.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from syncpoint.participants.postgres.opened import OpenedPostgreSQL
 
 CLOSE_SECONDS_MAX = 1.0
-"""How long closing waits for an operation that is under way, before it says so."""
+"""Seconds for which `close` waits for a running operation before it raises."""
 
 CHECK_SECONDS_MAX = 20.0
 
@@ -39,62 +39,64 @@ UNDEFINED_TABLE = "42P01"
 
 
 class PostgreSQLBarriers:
-    """The port `Barriers` for the participant `name`; `opened` is what it has while it is open."""
+    """Implementation of the `Barriers` interface for one PostgreSQL participant."""
 
-    def __init__(self, name: str, source: Source, opened: Callable[[], OpenedPostgreSQL]) -> None:
+    def __init__(
+        self, name: str, factory: Source, get_manager: Callable[[], OpenedPostgreSQL]
+    ) -> None:
         self._name = name
-        self._source = source
-        self._opened = opened
+        self._source = factory
+        self._opened = get_manager
         self._place: tuple[OpenedPostgreSQL, Place] | None = None
 
     async def barrier(self, row: BarrierRow, *, timeout: float) -> Callable[[Any], Block]:
-        """See `Barriers.barrier`; it takes connections of psycopg, and of SQLAlchemy on it."""
-        place = await self._found()
-        return partial(Block, self._name, place, row, time.monotonic() + timeout)
+        """Return a factory of barrier transactions on psycopg or SQLAlchemy connections."""
+        table = await self._found()
+        return partial(Block, self._name, table, row, time.monotonic() + timeout)
 
     async def close(self, row: BarrierRow) -> bytes | None:
-        """See `Barriers.close`."""
-        place = await self._found()
-        reply = await self._ask(place.close(row, int(CLOSE_SECONDS_MAX * 1000)))
+        """Prevent an operation from starting; return its result if it has already run."""
+        table = await self._found()
+        reply = await self._ask(table.close(row, int(CLOSE_SECONDS_MAX * 1000)))
         if reply.replication_unconfirmed:
             raise DatabaseUnavailable(f"the barrier of {self._name} is {UNCONFIRMED}")
-        ((standing, result),) = reply.rows
-        match standing:
+        ((status, result),) = reply.rows
+        match status:
             case Standing.OURS | Standing.CLOSED:
                 return None
             case Standing.HAPPENED:
                 return bytes.fromhex(result or "")
             case Standing.FORGOTTEN:
                 raise forgotten(self._name, row)
-        raise ProtocolError(f"{self._name} is another database than when it was opened")
+        raise ProtocolError(f"{self._name} is a different database than when it was opened")
 
     def is_outage(self, error: BaseException) -> bool:
-        """See `Barriers.is_outage`."""
-        return any(isinstance(each, psycopg.Error) and may_pass(each) for each in causes(error))
+        """Return True if the error or one of its causes is a transient psycopg error."""
+        return any(isinstance(cause, psycopg.Error) and may_pass(cause) for cause in causes(error))
 
     async def forget(self, before: RunId, limit: int) -> int:
-        """See `Barriers.forget`; without a table there is nothing to forget."""
+        """Raise the horizon and delete up to `limit` older rows; return the number deleted."""
         if await self._find() is None:
             return 0
-        place = await self._found()
-        await self._ask(place.raise_horizon(before))
-        reply = await self._ask(place.delete(before, limit))
+        table = await self._found()
+        await self._ask(table.raise_horizon(before))
+        reply = await self._ask(table.delete(before, limit))
         return int(reply.tag.removeprefix("DELETE "))
 
     async def check(self) -> Finding | None:
-        """See `Barriers.check`."""
+        """Report whether the barrier table exists; return None if the server cannot be queried."""
         try:
-            async with asyncio.timeout(CHECK_SECONDS_MAX), onlooker(self._source) as looking:
-                found = await looking.ask(barrier_table.FIND, dict[str, str])
+            async with asyncio.timeout(CHECK_SECONDS_MAX), onlooker(self._source) as reader:
+                rows = await reader.ask(barrier_table.FIND, dict[str, str])
         except (psycopg.Error, DatabaseUnavailable, ConfigurationError, TimeoutError):
             return None
-        if found:
-            return Finding("barriers", Level.OK, f"table {TABLE} is there, for steps of sagas")
-        wrong, _, fix = self._missing().partition(". Fix: ")
-        return Finding("barriers", Level.MUST_CHANGE, f"{wrong}, and steps of sagas need it", fix)
+        if rows:
+            return Finding("barriers", Level.OK, f"table {TABLE} exists, for saga steps")
+        problem, _, fix = self._missing().partition(". Fix: ")
+        return Finding("barriers", Level.MUST_CHANGE, f"{problem}, and saga steps need it", fix)
 
     async def create(self) -> bool:
-        """Create the table; False if it is there already."""
+        """Create the table; return False if it already exists."""
         if await self._find():
             return False
         try:
@@ -106,25 +108,28 @@ class PostgreSQLBarriers:
         return True
 
     async def _find(self) -> str | None:
-        """The table's name with its schema, if it is there."""
+        """Return the table's schema-qualified name, or None if it does not exist."""
         reply = await self._ask(barrier_table.FIND)
         return reply.rows[0][0] if reply.rows else None
 
     async def _found(self) -> Place:
-        """Where the table is; it is looked for once, as long as the participant is open.
+        """Return the barrier table, cached while the participant is open.
 
-        Beside a copy of its server it is looked for each time, since only that tells them apart.
+        If the server has a clone it is not cached, because only the current incarnation
+        distinguishes the two.
         """
-        opened = self._opened()
-        if self._place is not None and self._place[0] is opened and not opened.copies:
+        manager = self._opened()
+        if self._place is not None and self._place[0] is manager and not manager.copies:
             return self._place[1]
         name = await self._find()
         if name is None:
             raise ConfigurationError(self._missing())
-        life = await opened.life() if opened.copies else 0
-        place = Place(name, opened.greeting.database, opened.greeting.system_identifier, life)
-        self._place = opened, place
-        return place
+        incarnation = await manager.life() if manager.copies else 0
+        table = Place(
+            name, manager.greeting.database, manager.greeting.system_identifier, incarnation
+        )
+        self._place = manager, table
+        return table
 
     def _missing(self) -> str:
         return (
@@ -144,4 +149,4 @@ class PostgreSQLBarriers:
                 f"{self._name}: {reply}. Fix: have an administrator run what `syncpoint barrier "
                 f"create {self._name} --print` prints"
             )
-        raise DatabaseUnavailable(f"{self._name} does not answer for its barriers yet: {reply}")
+        raise DatabaseUnavailable(f"barrier query on {self._name} failed: {reply}")

@@ -1,7 +1,7 @@
-"""`PostgreSQL.blocking`: the same verbs for synchronous callers, in the threads of their own.
+"""The synchronous API of the PostgreSQL participant.
 
-What begins and ends a branch runs on the event loop of the coordinator; what the user does with the
-connection in between runs in the user's thread.
+Branches begin and complete on the coordinator's event loop. The user's statements in between run in
+the user's thread.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 
 
 class BlockingPostgreSQL:
-    """Made by `PostgreSQL`. Every thread of a synchronous transaction may use it at once.
+    """Synchronous API of a `PostgreSQL` participant, available as `PostgreSQL.blocking`.
 
-    Each verb raises `TransactionError` in an asynchronous transaction, and on a thread whose event
-    loop runs, which it would stop.
+    The threads of a synchronous transaction may use it concurrently. Its methods raise
+    `TransactionError` in an asynchronous transaction, and on a thread with a running event loop,
+    which they would block.
     """
 
     def __init__(self, participant: PostgreSQL) -> None:
@@ -36,40 +37,76 @@ class BlockingPostgreSQL:
         return f"{self._participant!r}.blocking"
 
     def connection(self, *, lock: Held | None = None) -> psycopg.Connection[Any]:
-        """The running transaction's connection here, as a value or with `with`.
+        """Return the current transaction's connection; see `PostgreSQL.connection`.
 
-        See `PostgreSQL.connection`. Leaving the block changes nothing.
+        Args:
+            lock: A lock whose fencing token the database checks first.
+
+        Returns:
+            The connection. It may be used with `with`; leaving the block has no effect.
+
+        Raises:
+            TransactionError: No synchronous transaction is active.
+            TransactionAborted: No connection became free before the deadline. Retryable.
+            LockLost: The database has seen a later holder of `lock`.
         """
         transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
         return self._participant._opened().blocking_lease(transaction, lock)
 
     def fenced(self, lock: Held) -> AbstractContextManager[psycopg.Connection[Any]]:
-        """`with accounts.blocking.fenced(lock) as connection:`; see `PostgreSQL.fenced`."""
+        """Run a local transaction under a lock; see `PostgreSQL.fenced`.
+
+        Args:
+            lock: The held lock.
+
+        Returns:
+            A context manager that yields the connection and commits when the block ends.
+        """
         return fenced_blocking(self._participant, lock)
 
     def session(self, *, lock: Held | None = None) -> Session:
-        """The same as a SQLAlchemy session; see `PostgreSQL.session`."""
+        """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`.
+
+        Args:
+            lock: A lock whose fencing token the database checks first.
+
+        Returns:
+            The session, which is flushed before the commit.
+
+        Raises:
+            ConfigurationError: SQLAlchemy is not installed.
+        """
         transaction = required(f"{self._participant.name}.blocking.session()", blocking=True)
         return self._participant._opened().blocking_session(transaction, lock)
 
     def enlist(self, made_elsewhere: Any, *, lock: Held | None = None) -> None:
-        """Take part with a synchronous connection or session; see `PostgreSQL.enlist`."""
+        """Enlist a caller-owned connection or session; see `PostgreSQL.enlist`.
+
+        Args:
+            made_elsewhere: A synchronous psycopg connection, or a SQLAlchemy connection or session,
+                with no open transaction.
+            lock: A lock whose fencing token the database checks first.
+
+        Raises:
+            TransactionError: The connection is in use or closed.
+            ConfigurationError: The connection has the wrong type, database or role.
+        """
         transaction = required(f"{self._participant.name}.blocking.enlist()", blocking=True)
-        opened = self._participant._opened()
+        manager = self._participant._opened()
         name = self._participant.name
         with blocking_driver_of(made_elsewhere, transaction) as (raw, owner):
-            if opened.is_enlisted(transaction, raw):
-                opened.blocking_lease(transaction, lock)
+            if manager.is_enlisted(transaction, raw):
+                manager.blocking_lease(transaction, lock)
                 return
             if not raw.lock.acquire(blocking=False):
-                raise refused(name, "a statement is running on it", "Wait for its end first")
-            guest = Guest(raw, owner)
+                raise refused(name, "a statement is running on it", "Wait for it to finish")
+            external = Guest(raw, owner)
             try:
-                transaction.run(opened.enlist(transaction, guest))
+                transaction.run(manager.enlist(transaction, external))
             except BaseException:
-                guest.take_back()  # where this thread was interrupted, the loop may still use it
+                external.take_back()  # after an interrupt, the event loop may still be using it
                 raise
             finally:
                 raw.lock.release()
-                guest.tell_what_was_heard()
-            opened.blocking_lease(transaction, lock)
+                external.tell_what_was_heard()
+            manager.blocking_lease(transaction, lock)

@@ -1,7 +1,7 @@
-"""What a synchronous function holds: the counterpart of `Lease` for threads without a loop.
+"""The synchronous psycopg connection that user code holds during a global transaction.
 
-Its transaction is ended by the event loop of another thread. Until then that thread leaves the
-session alone; when it must take it away it shuts the stream down, which wakes the user's thread.
+An event loop in another thread ends the transaction and does not touch the session before that. To
+take the session away, it shuts down the socket, which wakes the user's thread.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ _T = TypeVar("_T")
 
 
 class BlockingLease(Leased[Row], Connection[Row]):
-    """A `psycopg.Connection` inside one transaction, which begins and ends without its help.
+    """A `psycopg.Connection` whose transaction the coordinator begins and ends.
 
-    Statements of several threads take turns. `transaction()` is a savepoint. Raises
-    `TransactionError` for the verbs that end a transaction, for any use after the transaction is
-    over, and after its deadline, which also ends a statement that runs.
+    Statements of concurrent threads are serialized, and `transaction()` creates a savepoint. It
+    raises `TransactionError` for methods that would end the transaction, and for any use after the
+    transaction's end or deadline. The deadline also interrupts a running statement.
     """
 
     def __init__(self, session: ServerConnection, terms: Terms) -> None:
         super().__init__(session, terms)
-        # A descriptor of our own: libpq may close its one, in the other thread, at the very moment
-        # when it is to be shut down, and its number may name another connection by then.
+        # Duplicate the descriptor: libpq may close its own in the other thread just before the
+        # shutdown, and the number could then belong to another connection.
         self._stream = os.dup(self.pgconn.socket)
 
     def wait(
         self, gen: PQGen[_T], interval: float = 0.1, timeout: float | None = None, **_: object
     ) -> _T:
-        """Run one exchange with the server; everything psycopg does comes through here."""
+        """Run one exchange with the server. All of psycopg's I/O passes through here."""
         self._enter(gen)
         try:
-            if timeout is not None:  # psycopg expects its own exception when the time is up
+            if timeout is not None:  # psycopg expects its own timeout exception
                 return super().wait(gen, timeout=timeout)
             result = run_blocking(gen, self.pgconn.socket)
             self._note_what_was_answered()
@@ -54,7 +54,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
         except psycopg.Error as error:
             self._failed(error)
             raise
-        except BaseException:  # Ctrl-C, or whatever else a handler of signals raises
+        except BaseException:  # Ctrl-C, or another exception from a signal handler
             self._interrupt(gen)
             raise
         finally:
@@ -64,7 +64,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
     def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> Iterator[Transaction]:
-        """A savepoint, rolled back to when the block raises; the transaction itself goes on."""
+        """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _Savepoint(self, savepoint_name, force_rollback)
         if self.pgconn.pipeline_status != PipelineStatus.OFF:
             with self.pipeline(), savepoint, self.pipeline():
@@ -74,7 +74,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
                 yield savepoint
 
     def cursor(self, *args: Any, **options: Any) -> Any:
-        """As psycopg's; refused as any other use is."""
+        """Create a cursor, unless the connection is no longer usable."""
         self._refuse_if_over()
         return self._watch(super().cursor(*args, **options))
 
@@ -87,7 +87,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> None:
-        """Leaving the block changes nothing: the transaction is not over."""
+        """Do nothing: the transaction continues after the block."""
 
     def commit(self) -> NoReturn:
         refuse("commit")
@@ -114,7 +114,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
         refuse("tpc_rollback")
 
     def cancel_safe(self, *, timeout: float = 30.0) -> None:
-        """As `cancel`, in a way that is safer. `timeout` in seconds."""
+        """Cancel the running statement, waiting up to `timeout` seconds."""
         self._refuse_if_over()
         super().cancel_safe(timeout=timeout)
 
@@ -129,16 +129,16 @@ class BlockingLease(Leased[Row], Connection[Row]):
             self._stream = -1
 
     def _interrupt(self, gen: PQGen[Any]) -> None:
-        """The thread was interrupted in a statement: stop it politely while there is time."""
+        """Cancel an interrupted thread's statement, or abandon the connection if that fails."""
         if self.pgconn.transaction_status != TransactionStatus.ACTIVE or self._lost:
             return
-        patience = min(self.terms.seconds_left, CANCEL_SECONDS_MAX)
-        if patience <= 0:
+        timeout = min(self.terms.seconds_left, CANCEL_SECONDS_MAX)
+        if timeout <= 0:
             self.lose(LATE)
             return
         try:
-            self.cancel_safe(timeout=patience)
-            run_blocking(gen, self.pgconn.socket, patience)
+            self.cancel_safe(timeout=timeout)
+            run_blocking(gen, self.pgconn.socket, timeout)
         except psycopg.errors.QueryCanceled:
             self._was_cancelled()
         except BaseException as error:
@@ -148,7 +148,7 @@ class BlockingLease(Leased[Row], Connection[Row]):
 
 
 class _Savepoint(Transaction):
-    """On a connection that is no longer usable it leaves the user's exception alone."""
+    """Savepoint that does not mask the user's exception if the connection is unusable."""
 
     def __exit__(
         self,
@@ -156,8 +156,8 @@ class _Savepoint(Transaction):
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> bool:
-        lease = self.connection
-        if exc_val is not None and isinstance(lease, BlockingLease) and not lease.is_usable:
+        managed = self.connection
+        if exc_val is not None and isinstance(managed, BlockingLease) and not managed.is_usable:
             self.status = self.Status.FAILED
             return False
         return super().__exit__(exc_type, exc_val, exc_tb)

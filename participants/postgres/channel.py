@@ -1,8 +1,8 @@
-"""The socket of one session on the event loop, registered once for all its exchanges.
+"""Event-loop I/O for one session's socket, which stays registered between exchanges.
 
-psycopg's own wait registers the socket and a timer for every answer and takes both away again,
-which costs the processor more than the exchange itself (docs/performance.md). Here the socket stays
-registered as long as the loop alone uses the session, and one timer serves all sessions of a loop.
+psycopg registers and removes the socket and a timer for every response, which costs more CPU time
+than the exchange itself (docs/performance.md). Here the socket stays registered while only the loop
+uses the session, and all sessions of a loop share one timer.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from syncpoint.participants.postgres.exchanges import (
 _T = TypeVar("_T")
 _NOBODYS = Context()
 BUSY_SECONDS_MAX = 0.05
-"""How long answers that are there already may keep the loop from everybody else."""
+"""Maximum time for which already buffered responses may monopolize the event loop."""
 
 
 Done = Callable[[Any, BaseException | None], None]
-"""Takes what an exchange returned, or what it raised."""
+"""Callback that receives an exchange's result or its exception."""
 
 
 class Channel:
-    """Runs exchanges over one session, one at a time, on the loop of the first of them.
+    """Runner of one session's exchanges, one at a time, bound to the loop of the first.
 
-    `detach` before anybody else waits for the socket, in a thread for instance, or closes it. Each
-    exchange goes on in the context of who began it, and no context outlives its exchange.
+    Call `detach` before other code, such as a thread, polls or closes the socket. Each exchange
+    runs in its caller's `contextvars` context, which is not retained afterwards.
     """
 
     __slots__ = (
@@ -62,42 +62,42 @@ class Channel:
         self._is_attached = False
         self._socket = -1
         self._exchange: PQGen[Any] | list[PGresult] | None = None
-        """One of psycopg's, or the results so far of text that was sent."""
+        """A psycopg generator, or the results received so far for a plain query."""
         self._done: Done | None = None
         self._context = _NOBODYS
         self._alarm: Alarm | None = None
         self._line: list[asyncio.Future[None]] = []
 
     async def run(self, exchange: PQGen[_T], seconds: float | None = None) -> _T:
-        """Run an exchange, begun or not, to its end, for so many seconds at most.
+        """Run a new or partly run exchange to completion, for at most `seconds`.
 
-        Raises what it raises, and `ExchangeTimeout` when the time is up. After that, and after a
-        cancellation, it stands where it stood and may be run again. Waits for its turn, since
-        several tasks may write to one COPY.
+        Raises the exchange's own errors, or `ExchangeTimeout`. After a timeout or cancellation the
+        exchange can be resumed by another call. Concurrent calls are queued, because several tasks
+        may write to one COPY.
         """
         loop = asyncio.get_running_loop()
         while self._exchange is not None:
-            turn = loop.create_future()
-            self._line.append(turn)
-            await turn
-        answer: asyncio.Future[_T] = loop.create_future()
+            waiter = loop.create_future()
+            self._line.append(waiter)
+            await waiter
+        future: asyncio.Future[_T] = loop.create_future()
 
         def done(value: Any, error: BaseException | None) -> None:
-            if answer.done():
+            if future.done():
                 return
             if error is None:
-                answer.set_result(value)
+                future.set_result(value)
             else:
-                answer.set_exception(error)
+                future.set_exception(error)
 
         try:
             self._begin(loop, exchange, done, seconds)
-        except StopIteration as ended:
+        except StopIteration as stop:
             await _let_others_run()
-            result: _T = ended.value
+            result: _T = stop.value
             return result
         try:
-            return await answer
+            return await future
         finally:
             if self._done is done:
                 self._leave_off()
@@ -109,15 +109,15 @@ class Channel:
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        """Send text, and have `done` called with all its results, or after so many seconds.
+        """Send a plain query, and call `done` with its results or after `seconds`.
 
-        It is called once, whatever happens, and never within this call. Nothing else may run here
-        until then. `loop` is the running one, which is the channel's own unless it is given.
+        `done` is called exactly once, and never from within this call. No other exchange may run
+        until then. `loop` is the running loop, by default the channel's own.
         """
         loop = loop or self._loop or asyncio.get_running_loop()
         try:
             self.pgconn.send_query(statement)
-            if self.pgconn.flush():  # more than the socket takes at once
+            if self.pgconn.flush():  # the socket buffer is full
                 self._begin(loop, flush_and_fetch(self.pgconn), done, seconds)
             else:
                 self._expect(loop, [], done, seconds)
@@ -132,10 +132,10 @@ class Channel:
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        """The same for a statement that follows others without a moment between them.
+        """Like `send`, but pipeline the statements `first` ahead of `statement`.
 
-        So they reach the same session of the server, even if an earlier one ends a transaction: a
-        pooler lends it until the server is ready for a new message.
+        All reach the same backend even if one ends a transaction, because a pooler keeps the
+        backend until the server is ready for a new query.
         """
         loop = loop or self._loop or asyncio.get_running_loop()
         try:
@@ -144,10 +144,7 @@ class Channel:
             loop.call_soon(done, None, error)
 
     def detach(self) -> None:
-        """Leave the socket alone until the next exchange. Harmless when repeated.
-
-        Whoever waits for an answer hears, soon, that there will be none.
-        """
+        """Unregister the socket until the next exchange, and fail a pending one. Idempotent."""
         loop, context, done = self._loop, self._context, self._leave_off()
         if loop is None or loop.is_closed():
             return
@@ -156,11 +153,11 @@ class Channel:
             loop.remove_reader(self._socket)
             loop.remove_writer(self._socket)
         if done is not None:
-            error = psycopg.OperationalError("the connection was given up")
+            error = psycopg.OperationalError("the connection was abandoned")
             loop.call_soon(done, None, error, context=context)
 
     def give_up(self) -> None:
-        """The time of the exchange that runs is up."""
+        """Fail the current exchange with `ExchangeTimeout`."""
         context, done = self._context, self._leave_off()
         if done is not None:
             context.run(done, None, ExchangeTimeout("no answer in time"))
@@ -172,15 +169,15 @@ class Channel:
         done: Done,
         seconds: float | None,
     ) -> None:
-        """Go on until it waits for the server; what can be written is, without asking the loop.
+        """Advance the exchange until it must wait, writing directly while the socket allows.
 
-        Raises `StopIteration` where it never waits; `done` is not called then.
+        Raises `StopIteration`, without calling `done`, if the exchange never waits.
         """
-        wants: int = next(exchange)
-        while wants != READ and _is_writable(self.pgconn.socket):
-            wants = exchange.send(WRITE)
+        events: int = next(exchange)
+        while events != READ and _is_writable(self.pgconn.socket):
+            events = exchange.send(WRITE)
         self._expect(loop, exchange, done, seconds)
-        if wants != READ:
+        if events != READ:
             Context().run(loop.add_writer, self._socket, self._writable)
 
     def _expect(
@@ -190,28 +187,28 @@ class Channel:
         done: Done,
         seconds: float | None,
     ) -> None:
-        """Go on with it when the server answers."""
-        alarm = self._alarm
-        if alarm is None or loop is not self._loop or not self._is_attached:
-            alarm = self._attach(loop)
+        """Register the exchange to be resumed when the server responds."""
+        timer = self._alarm
+        if timer is None or loop is not self._loop or not self._is_attached:
+            timer = self._attach(loop)
         self._exchange, self._done, self._context = exchange, done, copy_context()
         if seconds is not None:
-            alarm.set(self, loop.time() + seconds, self.give_up)
+            timer.set(self, loop.time() + seconds, self.give_up)
 
     def _leave_off(self) -> Done | None:
-        """No exchange runs any more; returns who is to hear of its end."""
+        """Clear the current exchange, wake queued callers and return its callback."""
         if self._exchange is not None and self._alarm is not None:
             self._alarm.clear(self)
         done, self._done, self._exchange = self._done, None, None
         self._context = _NOBODYS
         while self._line:
-            turn = self._line.pop(0)
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._line.pop(0)
+            if not waiter.done():
+                waiter.set_result(None)
         return done
 
     def _attach(self, running: asyncio.AbstractEventLoop) -> Alarm:
-        """Have the loop watch the socket; returns the loop's alarm."""
+        """Register the socket with the loop and return the loop's shared timer."""
         if self._alarm is None:
             self._loop, self._alarm = running, alarm_of(running)
         if self._loop is not running:
@@ -227,7 +224,7 @@ class Channel:
     def _readable(self) -> None:
         exchange = self._exchange
         if exchange is None:
-            # A notice that nobody asked for, or the end of the session: the next exchange sees it.
+            # An unsolicited notice or a disconnect; the next exchange handles it.
             self.detach()
         elif isinstance(exchange, list):
             self._context.run(self._read, exchange)
@@ -235,14 +232,14 @@ class Channel:
             self._context.run(self._go_on, exchange, READ)
 
     def _writable(self) -> None:
-        """Large statements, COPY and pipelines have more to send than the socket takes at once."""
+        """Continue a large statement, COPY or pipeline that filled the socket buffer."""
         assert self._loop is not None
         self._loop.remove_writer(self._socket)
         if self._exchange is not None and not isinstance(self._exchange, list):
             self._context.run(self._go_on, self._exchange, WRITE)
 
     def _read(self, results: list[PGresult]) -> None:
-        """What psycopg does for an answer to text, for less; it is most of what is exchanged."""
+        """Read the results of a plain query. This common case is cheaper without psycopg."""
         pgconn, failure = self.pgconn, None
         try:
             pgconn.consume_input()
@@ -263,31 +260,31 @@ class Channel:
 
     def _go_on(self, exchange: PQGen[Any], ready: Any) -> None:
         try:
-            wants = exchange.send(ready)
-        except BaseException as ended:
+            events = exchange.send(ready)
+        except BaseException as stop:
             done = self._leave_off()
             if done is None:
                 return
-            if isinstance(ended, StopIteration):
-                done(ended.value, None)
+            if isinstance(stop, StopIteration):
+                done(stop.value, None)
             else:
-                done(None, ended)
+                done(None, stop)
         else:
             assert self._loop is not None
-            if wants != READ:
+            if events != READ:
                 Context().run(self._loop.add_writer, self._socket, self._writable)
             else:
                 self._watch_again()
 
     def _watch_again(self) -> None:
-        """uvloop tells once of a socket that the peer has reset, and then no more."""
+        """Register the reader again: uvloop reports a socket reset by the peer only once."""
         if self._loop is not None and not isinstance(self._loop, asyncio.SelectorEventLoop):
             self._loop.remove_reader(self._socket)
             Context().run(self._loop.add_reader, self._socket, self._readable)
 
 
 def _in_one_message(pgconn: PGconn, *statements: bytes) -> PQGen[list[PGresult]]:
-    """Each a transaction of its own, which they would not be as one text."""
+    """Pipeline the statements; in one query string they would share a transaction."""
     pgconn.enter_pipeline_mode()
     for statement in statements:
         pgconn.send_query_params(statement, None)
@@ -316,7 +313,7 @@ def _is_writable(socket: int) -> bool:
 
 
 async def _let_others_run() -> None:
-    """Suspend once in a while: a stream of answers that are there already never does by itself."""
+    """Yield to the loop periodically; a stream of buffered responses never suspends."""
     global _last_pause
     now = asyncio.get_running_loop().time()
     if now - _last_pause >= BUSY_SECONDS_MAX:

@@ -1,4 +1,4 @@
-"""What is checked when a participant is opened, each failure with its fix."""
+"""Checks that run when a participant opens. Each failure names its fix."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from syncpoint.participants.postgres.replies import DatabaseUnavailable, is_full
 
 VERSION_MIN = 130000
 SLOTS_ADVISED = 100
-"""As many as PostgreSQL takes connections unless told otherwise, so that none waits for a slot."""
+"""Equal to PostgreSQL's default `max_connections`, so that no connection waits for a slot."""
 
 _REFUSALS = {
     "password authentication failed": "correct the user or the password in the url",
@@ -28,44 +28,43 @@ _REFUSALS = {
     "the database system is": "wait until it accepts connections, then try again",
 }
 
-# The server's own words, or libpq's when it was asked for a password that it has not.
+# The server's message, or libpq's if a password was requested and none is configured.
 _REFUSED = re.compile("(?:FATAL|fe_sendauth): *(.+)")
 
 MORE_ROOM = "raise max_connections (or the limit of the role or the database), or lower pool_size"
 
 
 async def connect_checked(
-    name: str, location: Location, connect: Callable[[], Awaitable[ServerConnection]]
+    name: str, dsn: Location, connect: Callable[[], Awaitable[ServerConnection]]
 ) -> ServerConnection:
-    """A first connection, made by `connect`, to a server that can take part in two-phase commit.
+    """Open the first connection and check that the server supports two-phase commit.
 
-    Raises `ConfigurationError` naming what is wrong, where, and the fix.
+    Raises:
+        ConfigurationError: The connection or a check failed.
     """
     try:
         session = await connect()
     except psycopg.Error as error:
-        wrong, fix = refusal(location, str(error))
-        raise ConfigurationError(f"participant {name!r} {wrong}. Fix: {fix}") from error
+        description, fix = refusal(dsn, str(error))
+        raise ConfigurationError(f"participant {name!r} {description}. Fix: {fix}") from error
     except DatabaseUnavailable as error:
-        raise ConfigurationError(f"participant {name!r} at {location}: {error}") from error
-    greeting = session.greeting
-    problem = unfit(
-        session.pgconn.server_version, greeting.in_recovery, greeting.max_prepared_transactions
-    )
+        raise ConfigurationError(f"participant {name!r} at {dsn}: {error}") from error
+    info = session.greeting
+    problem = unfit(session.pgconn.server_version, info.in_recovery, info.max_prepared_transactions)
     if problem is not None:
         session.close()
-        _, wrong, fix = problem
-        raise ConfigurationError(f"participant {name!r} at {location}: {wrong}. Fix: {fix}")
+        _, description, fix = problem
+        raise ConfigurationError(f"participant {name!r} at {dsn}: {description}. Fix: {fix}")
     return session
 
 
-def refusal(location: Location, message: str) -> tuple[str, str]:
-    """What a failed connection means, and the fix; `message` is libpq's."""
-    said = location.for_people(message.removeprefix("connection failed: "))
-    refused = _REFUSED.search(said)
-    if refused is None:
-        return f"cannot be reached at {location}: {said}", "start the server, or correct the url"
-    reason = refused[1]
+def refusal(dsn: Location, message: str) -> tuple[str, str]:
+    """Return the description and the fix for a libpq connection error."""
+    text = dsn.for_people(message.removeprefix("connection failed: "))
+    match = _REFUSED.search(text)
+    if match is None:
+        return f"cannot be reached at {dsn}: {text}", "start the server, or correct the url"
+    reason = match[1]
     if is_full_pooler(reason):
         fix = poolers.more_room(reason)
     elif is_full(reason):
@@ -74,13 +73,13 @@ def refusal(location: Location, message: str) -> tuple[str, str]:
         unquoted = reason.partition('"')[0]
         fixes = (fix for start, fix in _REFUSALS.items() if start in unquoted)
         fix = next(fixes, "see the log of the server")
-    return f"is refused by {location}: {reason}", fix
+    return f"is refused by {dsn}: {reason}", fix
 
 
 def unfit(version: int, in_recovery: bool, slots: int) -> tuple[str, str, str] | None:
-    """Why nothing can be prepared on a server: subject, what is wrong, and the fix; None if it can.
+    """Return subject, problem and fix if the server cannot prepare transactions, else None.
 
-    `version` as libpq tells it, `slots` is max_prepared_transactions.
+    `version` is in libpq's format, and `slots` is `max_prepared_transactions`.
     """
     if version < VERSION_MIN:
         return (

@@ -1,7 +1,7 @@
-"""One session with a server, and the statements of the protocol sent over it.
+"""One server session, and the protocol statements sent on it.
 
-`ask` sends text without a cursor and returns a `Reply` whatever happens: errors and lost
-connections are answers here, read by `replies`. This is the border where psycopg's exceptions end.
+`execute` sends SQL without a cursor and always returns a `PostgresReply`. Errors and lost
+connections become replies, so psycopg's exceptions do not pass this layer.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ Configure = Callable[[AsyncConnection[Any]], Awaitable[None]]
 
 
 class ServerConnection:
-    """An autocommit session. `raw` is the psycopg object that it was opened with.
+    """An autocommit session on a PostgreSQL server; `raw` is its psycopg connection.
 
-    It is made by `open` or `over`, or else `greet` comes first.
+    Create it with `open` or `from_raw`, or call `identify` before using it.
     """
 
     __slots__ = (
@@ -99,7 +99,7 @@ class ServerConnection:
         self.channel = Channel(raw.pgconn)
         self.born = self.idle_since = monotonic()
         self.carries: Home | None = None
-        """The log in whose database this is: transactions in their own mode can record there."""
+        """The decision log that default-mode transactions here were verified able to write to."""
         self.statement_cache = StatementCache()
         self.is_customized = True
         """User code has had access to `raw`, and may have registered adapters on it."""
@@ -109,14 +109,14 @@ class ServerConnection:
         """Called once, with True if the backend may still be running a statement."""
         self.found_dead = False
         self.closes_itself = False
-        """Given up while somebody waits on it, who closes it when he is awake."""
+        """Abandoned while a task or thread waits on it; that waiter closes it when it wakes."""
         self.tidying: Tidying | None = None
-        """None in a session that goes back to a user, as he leaves it."""
+        """How to reset the session; None for a caller-owned one, which is not reset."""
         self.is_untidy = False
-        """It was lent, and has not been made again what it was."""
+        """True if user code has used the session since its last reset."""
         self.has_place = False
-        """A transaction is open in which nothing happens: a pooler leaves the session of the server
-        to this connection, for the next statement."""
+        """An empty transaction is open, so that a pooler keeps this backend for the next statement.
+        """
         self.reports_cancelled_wait = False
         """See `replication.REPORTS_CANCELLED_WAIT`; behind a pooler, of the last statement."""
         self._checks_settings = False
@@ -130,14 +130,15 @@ class ServerConnection:
         self._notify_handler: NotifyHandler | None = None
         self._interrupted = False
         self._unconfirmed = False
-        """A notice has said that no synchronous standby has confirmed what was done."""
+        """A notice has reported that no synchronous standby confirmed the statement."""
 
     @classmethod
     async def open(cls, conninfo: str, configure: Configure | None = None) -> ServerConnection:
-        """Connect and learn who the server is.
+        """Connect and identify the server.
 
-        Raises `psycopg.OperationalError` when the server cannot be reached or refuses, and
-        `DatabaseUnavailable` when it answers no question.
+        Raises:
+            psycopg.OperationalError: The server is unreachable or rejects the connection.
+            DatabaseUnavailable: The server does not respond to queries.
         """
         raw = await AsyncConnection.connect(conninfo, autocommit=True)
         session = await cls.over(raw, None if configure is None else partial(configure, raw))
@@ -148,26 +149,26 @@ class ServerConnection:
     async def over(
         cls, raw: BaseConnection[Any], configure: Callable[[], Awaitable[None]] | None = None
     ) -> ServerConnection:
-        """Take over a new connection that is in autocommit mode; it is closed if this fails."""
+        """Wrap and initialize a new autocommit connection; it is closed if this fails."""
         session = cls(raw)
         start_recording(raw)
         try:
             await session.greet()
             if session.greeting.synchronous_commit not in statements.REPLICATED:
                 await session._ask_now(statements.REPLICATE_SESSION)
-            session.channel.detach()  # the user's `configure` may use it in psycopg's own way
+            session.channel.detach()  # `configure` uses psycopg's own socket handling
             if session.is_pooled:
                 raw.prepare_threshold = None
             if configure is not None:
                 await configure()
-            told = stop_recording(raw)
+            setup_statements = stop_recording(raw)
             session.statement_cache.limits = raw.prepare_threshold, raw.prepared_max
             await session._verify_psycopg()
             reply = await session._ask_now(replication.REPORTS_CANCELLED_WAIT)
             session.reports_cancelled_wait = reply.rows == (("t",),)
-            reply = await session._ask_now(tidying.question(told, session.is_pooled))
+            reply = await session._ask_now(tidying.question(setup_statements, session.is_pooled))
             if not reply.succeeded:
-                raise DatabaseUnavailable(f"the server does not say how its session is: {reply}")
+                raise DatabaseUnavailable(f"could not read the state of the new session: {reply}")
             session.tidying = Tidying.read(
                 reply, raw.pgconn.parameter_status(b"session_authorization")
             )
@@ -219,10 +220,7 @@ class ServerConnection:
                 self.is_untidy = True
 
     async def greet(self) -> None:
-        """Learn who the server is; raises `DatabaseUnavailable` if it does not say.
-
-        The session is outside any transaction, and stays so.
-        """
+        """Read `server_info` outside any transaction; raise `DatabaseUnavailable` on failure."""
         for query in statements.GREETINGS:
             reply = await self._ask_now(query)
             if not reply.connected or not reply.sqlstate:
@@ -262,7 +260,7 @@ class ServerConnection:
         self._checks_settings = True
 
     def hear(self, notices: NoticeHandler | None, notifications: NotifyHandler | None) -> None:
-        """Hand on what comes with answers to the protocol; else nobody is there to listen."""
+        """Set handlers for notices and notifications that arrive with protocol replies."""
         self._notice_handler, self._notify_handler = notices, notifications
 
     async def _ask_now(self, statement: bytes) -> Reply:
@@ -278,33 +276,33 @@ class ServerConnection:
         *,
         keeps_place: bool = False,
     ) -> Reply:
-        """Send a statement of the protocol and wait for its answer, so many seconds at most.
+        """Send a protocol statement and wait up to `seconds` for its reply.
 
-        Too late an answer, or a cancellation in the middle, costs the connection. With
-        `keeps_place` it has a place afterwards, if the statement succeeded.
+        After a timeout or a cancellation the connection is unusable. With `pin`, a successful
+        statement leaves the connection pinned; see `is_pinned`.
         """
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[Reply] = loop.create_future()
+        future: asyncio.Future[Reply] = loop.create_future()
 
-        def answered(reply: Reply) -> None:
-            if not answer.done():
-                answer.set_result(reply)
+        def on_reply(reply: Reply) -> None:
+            if not future.done():
+                future.set_result(reply)
 
         self._keeps_place = keeps_place
-        self.send(statement, answered, seconds, loop)
-        return await answer
+        self.send(statement, on_reply, seconds, loop)
+        return await future
 
     def send(
         self,
         statement: bytes,
-        answered: Callable[[Reply], None],
+        on_reply: Callable[[Reply], None],
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        """The same without waiting: `answered` is called once, and later.
+        """Send a statement without waiting; `on_reply` is called exactly once, later.
 
-        `loop` is the running one, which is the session's own unless it is given. What ends the
-        transaction of a session that was lent also makes it tidy.
+        `loop` is the running loop, by default the session's own. If the statement ends the
+        transaction of a session that needs a reset, the reset is appended to it.
         """
         if self.is_untidy and self.tidying is not None and statements.ends(statement):
             is_new = self.statement_cache.needs_thorough_reset
@@ -315,16 +313,16 @@ class ServerConnection:
         self._interrupted, self._unconfirmed = True, False
         self.pgconn.notice_handler = self._notice
         self.pgconn.notify_handler = self._notify_handler
-        has_place, self.has_place = self.has_place, False
+        was_pinned, self.has_place = self.has_place, False
         send = self.channel.send
         preamble, self._preamble = self._preamble, ()
-        if preamble or (has_place and statement != statements.COMMIT):
+        if preamble or (was_pinned and statement != statements.COMMIT):
             send = partial(self.channel.send_after, preamble or (statements.COMMIT,))
         statement = self.tag + statement
         if self._checks_settings:
             send = partial(self.channel.send_after, (statement,))
             statement = replication.REPORTS_CANCELLED_WAIT
-        send(statement, partial(self._ended, answered, seconds), seconds, loop)
+        send(statement, partial(self._ended, on_reply, seconds), seconds, loop)
 
     def _notice(self, notice: PGresult) -> None:
         self._unconfirmed |= is_replication_warning(
@@ -336,7 +334,7 @@ class ServerConnection:
 
     def _ended(
         self,
-        answered: Callable[[Reply], None],
+        on_reply: Callable[[Reply], None],
         seconds: float,
         results: list[PGresult] | None,
         error: BaseException | None,
@@ -355,59 +353,58 @@ class ServerConnection:
         if error is None:
             reply = _read(self.pgconn, self._without_tidying(results), self._unconfirmed)
         elif isinstance(error, ExchangeTimeout):
-            answered(Reply(message=f"no answer within {seconds:.3g} s", connected=False))
+            on_reply(Reply(message=f"no answer within {seconds:.3g} s", connected=False))
             return
         else:
             reply = Reply(message=one_line(error), connected=False)
         self._interrupted = False
         self.found_dead = not reply.connected
-        answered(reply)
+        on_reply(reply)
 
     def _without_tidying(self, results: list[PGresult]) -> list[PGresult]:
-        """The answer to what ended the transaction. What follows tells whether all is tidy."""
-        rest, self._rest = self._rest, None
-        if rest is None:
+        """Verify the results of an appended reset, and return the results that precede them."""
+        reset, self._rest = self._rest, None
+        if reset is None:
             return results
-        ends = (at for at, each in enumerate(results, 1) if each.command_status in _ENDS)
+        ends = (index for index, result in enumerate(results, 1) if result.command_status in _ENDS)
         end = next(ends, len(results))
         if len(results) > end and results[-1].status not in _FAILED:
             role = self.pgconn.parameter_status(b"session_authorization")
-            (had_temporary, *found), *_ = _rows(results[-1]) or (("f",),)
-            if rest.is_answered(role, found):
+            (had_temporary, *values), *_ = _rows(results[-1]) or (("f",),)
+            if reset.is_answered(role, values):
                 self.is_untidy = False
                 self.statement_cache.confirm_reset(self.raw)
-            if had_temporary == "t":  # what was prepared may rest on tables that are gone
+            if had_temporary == "t":  # prepared statements may depend on dropped tables
                 self.statement_cache.forget(self.raw)
         return results[:end]
 
     def will_tidy_briefly(self) -> bool:
-        """Whether nothing is asked after the next PREPARE, which is to let go of locks itself."""
+        """Return True if the next PREPARE needs only the brief reset, given that it unlocks."""
         if not self.is_untidy or self.tidying is None or self.tidying.brief is None:
             return False
         return not self.statement_cache.needs_thorough_reset
 
     @property
     def is_pooled(self) -> bool:
-        """A pooler such as pgbouncer sits between: the session of the server changes under us at
-        every transaction, and with it the statements prepared in it."""
+        """True behind a pooler such as PgBouncer, where the backend may change per transaction."""
         return self.greeting.process_id != self.pgconn.backend_pid
 
     @property
     def is_silent(self) -> bool:
-        """It did not answer in time, and still may."""
+        """True if a response is outstanding, for example after a timeout."""
         return self._interrupted
 
     @property
     def is_connected(self) -> bool:
-        """As far as is known here, and with no answer outstanding."""
+        """True if the connection is believed to be open and no response is outstanding."""
         return (
             not self._interrupted and not self.closes_itself and self.pgconn.status == ConnStatus.OK
         )
 
     @property
     def is_clean(self) -> bool:
-        """Connected, outside any transaction, and as it was opened: another may use it."""
-        return (  # no transaction status is known of a connection that is lost
+        """True if the session is connected, idle and reset, so that it can be reused."""
+        return (  # a lost connection has the status UNKNOWN
             self.pgconn.transaction_status == TransactionStatus.IDLE
             and not self._interrupted
             and not self.closes_itself
@@ -415,12 +412,12 @@ class ServerConnection:
         )
 
     def close(self) -> None:
-        """End the session at once; the server rolls back whatever was not prepared."""
+        """Close the session immediately; the server rolls back unprepared work."""
         if not self.closes_itself:
             self.finish()
 
     def finish(self) -> None:
-        """Close the socket, whoever was to do it."""
+        """Close the socket, even if closing was deferred to a waiter."""
         self.channel.detach()
         on_close, self.on_close = self.on_close, None
         if on_close is not None:
@@ -430,7 +427,7 @@ class ServerConnection:
 
 def _read_greeting(reply: Reply) -> Greeting:
     if not reply.succeeded or not reply.rows:
-        raise DatabaseUnavailable(f"the server does not tell its identity: {reply}")
+        raise DatabaseUnavailable(f"the server did not report its identity: {reply}")
     return Greeting.read(reply)
 
 
@@ -443,7 +440,7 @@ def _read(pgconn: PGconn, results: Sequence[PGresult], unconfirmed: bool) -> Rep
         if not rows and result.ntuples:
             rows = _rows(result)
     if not results:
-        return Reply(message="the server sent an empty answer", connected=False)
+        return Reply(message="the server sent an empty response", connected=False)
     return Reply(
         tag=(results[-1].command_status or b"").decode(),
         rows=rows,
@@ -455,17 +452,17 @@ def _read(pgconn: PGconn, results: Sequence[PGresult], unconfirmed: bool) -> Rep
 def _failure(result: PGresult, connected: bool) -> Reply:
     message = _field(result, DiagnosticField.MESSAGE_PRIMARY)
     for field in (DiagnosticField.MESSAGE_DETAIL, DiagnosticField.MESSAGE_HINT):
-        if more := _field(result, field):
-            message += f"; {more}"
+        if detail := _field(result, field):
+            message += f"; {detail}"
     if not message:
         message = result.get_error_message().strip()
     sqlstate = _field(result, DiagnosticField.SQLSTATE)
     if not sqlstate:
-        # libpq made this answer up itself, as it does when the connection breaks.
+        # libpq generated this error itself, as it does when the connection breaks.
         connected = False
     raised_in = _field(result, DiagnosticField.SOURCE_FUNCTION)
     fields = (DiagnosticField.SCHEMA_NAME, DiagnosticField.TABLE_NAME)
-    table = ".".join(_field(result, each) for each in fields)
+    table = ".".join(_field(result, name) for name in fields)
     return Reply("", (), sqlstate, message, connected, raised_in=raised_in, table=table)
 
 

@@ -1,8 +1,8 @@
-"""Servers that were made from one backup and go on side by side, such as shards from a template.
+"""Distinguish servers cloned from one backup, such as shards created from a template.
 
-They share the system identifier, the timeline and the names of their databases. What tells them
-apart is when each was started, which changes. So two are compared while both answer; and from then
-on no participant follows its url to the server of the other.
+Clones share the system identifier, timeline and database names. Only their start times differ, and
+those change with each restart. So two servers are compared while both are up; afterwards each
+participant rejects a connection to the other's server.
 """
 
 from __future__ import annotations
@@ -16,20 +16,23 @@ from syncpoint.participants.postgres.lives import Lives
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
 
 AskLife = Callable[[], Awaitable[int]]
-"""Asks a server in which life it is, and raises what opening a connection raises."""
+"""Connects to a server and returns its incarnation; connection errors propagate."""
 
 
-async def are_apart(names: str, ask_one: AskLife, ask_other: AskLife) -> bool:
-    """Whether two participants of one identity are on two servers; `names` are both, for people.
+async def are_apart(names: str, fetch_one: AskLife, fetch_other: AskLife) -> bool:
+    """Return True if two participants with the same identity are on different servers.
 
-    Raises `ConfigurationError` if a server does not tell.
+    `names` describes both participants in error messages.
+
+    Raises:
+        ConfigurationError: A server was lost or does not reveal its start time.
     """
     unknown = f"{names} are one database, or on two servers that were made from one backup"
     try:
-        one, before = await ask_one(), -1
-        while one != before:  # else it ran all the while, and the other one is another server
-            other, before = await ask_other(), one
-            one = await ask_one()
+        one, before = await fetch_one(), -1
+        while one != before:  # repeat if the first server restarted during the comparison
+            other, before = await fetch_other(), one
+            one = await fetch_one()
             if one == other and one:
                 return False
     except (psycopg.Error, DatabaseUnavailable) as error:
@@ -44,6 +47,13 @@ async def are_apart(names: str, ask_one: AskLife, ask_other: AskLife) -> bool:
     return True
 
 
-def at(life: int, copies: Mapping[str, Lives]) -> str:
-    """The name of the participant whose server is in this life, if any."""
-    return next((name for name, lives in copies.items() if life and lives.present == life), "")
+def at(incarnation: int, clones: Mapping[str, Lives]) -> str:
+    """Return the name of the participant whose server has this incarnation, or ""."""
+    return next(
+        (
+            name
+            for name, tracker in clones.items()
+            if incarnation and tracker.present == incarnation
+        ),
+        "",
+    )

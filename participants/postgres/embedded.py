@@ -1,12 +1,12 @@
-"""A real PostgreSQL server without root, without Docker, in a second or two.
+"""A real PostgreSQL server for tests and demos that needs neither root nor Docker.
 
-`EmbeddedServer` runs PostgreSQL (`programs` has it installed the first time) on a data directory of
-its own, listening on 127.0.0.1 only, with a random password and fsync on, as a server in production
-has. For demonstrations and tests: everything is deleted by `close()`.
+`EmbeddedServer` installs PostgreSQL on first use and runs it on a private data directory. It
+listens on 127.0.0.1 only, with a random password and with fsync on, as in production. `close()`
+deletes everything.
 
-Started by root, the server runs as `nobody`, since PostgreSQL refuses to run as root. If this
-process dies, however it dies, a small shell that waits for that stops the server and deletes its
-directory. Only processes that were started here are ever signalled, by their id.
+Under root the server runs as `nobody`, because PostgreSQL refuses to run as root. If this process
+dies, a watchdog shell stops the server and deletes its directory. Only processes started here are
+signalled, by process id.
 """
 
 from __future__ import annotations
@@ -47,11 +47,16 @@ _STOP_SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": si
 
 
 class EmbeddedServer(OneServer, Startable):
-    """One server. Methods block; from asyncio call them through `asyncio.to_thread`.
+    """An embedded PostgreSQL server.
 
-    `settings` go into postgresql.conf, over the defaults; `superuser` postgres has the random
-    `password`. Data and port survive `stop`, `kill` and another `start`; `close` deletes the data.
-    `major` is a version of PostgreSQL from 13 on, the newest unless told otherwise.
+    Its methods block; from asyncio, call them with `asyncio.to_thread`. The data and the port
+    survive `stop`, `kill` and another `start`. The superuser is `postgres`, with the random
+    `password`.
+
+    Args:
+        settings: Entries for postgresql.conf, which override the defaults.
+        max_prepared_transactions: The server setting of that name.
+        major: The PostgreSQL major version, 13 or later. Default: the newest.
     """
 
     def __init__(
@@ -72,49 +77,71 @@ class EmbeddedServer(OneServer, Startable):
         self._home: Household | None = None
 
     def start(self) -> Self:
-        """Create the data directory if need be, start, and return once connections are accepted.
+        """Start the server, creating its data directory if needed, and wait until it is ready.
 
-        Raises `ConfigurationError` when there are no programs, and with the end of the server's log
-        when it does not come up.
+        Returns:
+            This server.
+
+        Raises:
+            ConfigurationError: The binaries are unavailable, or the server did not start. The
+                message then includes the end of the server's log.
         """
         if self.is_running:
             return self
         if self._home is None:
             self._create()
         port_is_fixed = self.port != 0
-        give_up = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + START_SECONDS_MAX
         while True:
             if not port_is_fixed:
                 (self.port,) = free_ports(1)
-            if self._launch(give_up):
+            if self._launch(deadline):
                 return self
             tail = self.log_tail()
             # Another process took the port between the search and the start, or holds it still.
-            if "Address already in use" not in tail or time.monotonic() > give_up:
+            if "Address already in use" not in tail or time.monotonic() > deadline:
                 raise ConfigurationError(f"the embedded PostgreSQL server did not start: {tail}")
             time.sleep(_POLL_SECONDS * 10)
 
     def stop(self, mode: str = "fast") -> None:
-        """Stop by one of PostgreSQL's own modes: smart, fast, immediate. Harmless when stopped."""
+        """Stop the server if it is running.
+
+        Args:
+            mode: PostgreSQL's shutdown mode: "smart", "fast" or "immediate".
+        """
         self._signal(_STOP_SIGNALS[mode])
 
     def kill(self) -> None:
-        """SIGKILL the server, as a crash does, and return when all of its processes are gone."""
+        """Simulate a crash with SIGKILL, and wait until all server processes have exited."""
         self._signal(signal.SIGKILL)
 
     def close(self) -> None:
-        """Stop and delete the data."""
+        """Stop the server and delete its data."""
         self._signal(signal.SIGQUIT)
         if self._home is not None:
             self._home.close()
             self._home = None
 
     def url(self, database: str = "postgres") -> str:
-        """Where the database is, for psycopg and `PostgreSQL`; contains the password."""
+        """Build a connection URL for psycopg or `PostgreSQL`.
+
+        Args:
+            database: The database name.
+
+        Returns:
+            The URL, including the superuser's password.
+        """
         return f"postgresql://postgres:{self.password}@{self.address}/{quote(database)}"
 
     def create_database(self, name: str) -> str:
-        """Create a database and return its url."""
+        """Create a database.
+
+        Args:
+            name: The database name.
+
+        Returns:
+            The new database's connection URL.
+        """
         import psycopg
         from psycopg import sql
 
@@ -137,7 +164,7 @@ class EmbeddedServer(OneServer, Startable):
         return self._folder / "data"
 
     def _create(self) -> None:
-        """Find the programs, make the directory, have it cleared up later, make the data."""
+        """Locate the binaries, create the directory with its watchdog, and initialize the data."""
         self._programs = find_programs(self.major)
         base = _directory_for_server()
         self._home = Household("postgresql", base, ending="QUIT", user=server_user())
@@ -147,14 +174,14 @@ class EmbeddedServer(OneServer, Startable):
         self._make_data()
 
     def _make_data(self) -> None:
-        """Fill the data directory; a subclass may begin with a backup instead."""
+        """Run initdb. A subclass may restore a backup instead."""
         assert self._programs is not None
-        # The password is random already: stretching it adds nothing. Older versions cannot help it.
-        stretching = ("-cscram_iterations=1",) if major_of(self._programs) >= 16 else ()
+        # The password is random, so key stretching adds nothing. Before version 16 it is fixed.
+        scram_options = ("-cscram_iterations=1",) if major_of(self._programs) >= 16 else ()
         self._run(
             "initdb", f"--pgdata={self._data}", "--username=postgres", "--auth=scram-sha-256",
             f"--pwfile={self._folder / 'password'}", "--encoding=UTF8", "--locale=C", "--no-sync",
-            *stretching,
+            *scram_options,
         )  # fmt: skip
         with (self._data / "postgresql.conf").open("a", encoding="utf-8") as file:
             for name, value in self.settings.items():
@@ -162,7 +189,7 @@ class EmbeddedServer(OneServer, Startable):
                 file.write(f"{name} = '{quoted}'\n")
 
     def _run(self, program: str, *arguments: str) -> None:
-        """Run one of the server's programs, as the server's user, to its end."""
+        """Run a PostgreSQL program as the server's user and wait for it."""
         assert self._programs is not None
         finished = subprocess.run(
             [self._programs / program, *arguments],
@@ -178,11 +205,11 @@ class EmbeddedServer(OneServer, Startable):
             output = (finished.stdout + finished.stderr).decode(errors="replace").strip()
             raise ConfigurationError(f"{program} failed: {output[-LOG_TAIL_BYTES:]}")
 
-    def _launch(self, give_up: float) -> bool:
-        """Start the server process and wait: True once it is ready, False when it ended."""
+    def _launch(self, deadline: float) -> bool:
+        """Start the server process; return True once it is ready, or False on failure."""
         assert self._programs is not None
-        # Every process of the server inherits the writing end: it is closed when all are gone.
-        end_of_all, inherited = os.pipe()
+        # Every server process inherits the write end, so EOF means that all have exited.
+        exit_pipe, inherited = os.pipe()
         with (self._folder / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 [
@@ -201,21 +228,21 @@ class EmbeddedServer(OneServer, Startable):
                 extra_groups=_no_groups(),
             )  # fmt: skip
         os.close(inherited)
-        self._end_of_all = end_of_all
+        self._end_of_all = exit_pipe
         assert self._home is not None
         self._home.note(self._process.pid, alive=True)
         while not self._is_ready():
             if self._process.poll() is not None:
                 self._reap()
                 return False
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 self.kill()
                 return False
             time.sleep(_POLL_SECONDS)
         return True
 
     def _is_ready(self) -> bool:
-        """The server writes its state into line 8 of postmaster.pid, where pg_ctl reads it."""
+        """Check the server's status in line 8 of postmaster.pid, as pg_ctl does."""
         assert self._process is not None
         with suppress(OSError):
             lines = (self._data / "postmaster.pid").read_text().splitlines()
@@ -258,7 +285,7 @@ def _no_groups() -> list[int] | None:
 
 
 def give_to_server(*paths: Path) -> None:
-    """Files that its user must own."""
+    """Make the server's user the owner of the files."""
     user, group = server_user(), _server_group()
     if user is not None and group is not None:
         for path in paths:
@@ -266,12 +293,13 @@ def give_to_server(*paths: Path) -> None:
 
 
 def _directory_for_server() -> Path:
-    """A new directory that only the server's user may enter, below one that it can reach."""
+    """Create a private temporary directory under a parent that the server's user can access."""
     candidates = [Path(tempfile.gettempdir()), Path("/tmp"), Path("/var/tmp")]
     for parent in candidates:
         if parent.is_dir() and server_can_reach(parent):
             return Path(tempfile.mkdtemp(prefix="syncpoint-postgresql-", dir=parent))
     raise ConfigurationError(
-        "no temporary directory is reachable for the user `nobody`, whom the embedded PostgreSQL "
-        "server runs as: set TMPDIR to one that everybody may enter, or do not run this as root"
+        "no temporary directory is accessible to the user `nobody`, as which the embedded "
+        "PostgreSQL server runs: set TMPDIR to a world-accessible directory, or do not run this "
+        "as root"
     )

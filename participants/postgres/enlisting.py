@@ -1,4 +1,4 @@
-"""What `connection()` and `session()` return: awaitable, and an asynchronous context manager."""
+"""The return value of `PostgreSQL.connection()` and `PostgreSQL.session()`."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ _T = TypeVar("_T")
 
 
 class Enlisting(Generic[_T]):
-    """`await` it, or use it with `async with`; leaving the block changes nothing.
+    """Awaitable and async context manager for the current transaction's connection or session.
 
-    `ask` gives what belongs to the running transaction, the same one however often it is called;
-    `verb` is what its user has called.
+    Args:
+        method: The method that the user called, for error messages.
+        acquire: Returns the connection or session; the same one on every call.
+        handed_out: Tracks awaitables that the user has not awaited.
     """
 
     __slots__ = ("_ask", "_left", "_verb")
 
     def __init__(
-        self, verb: str, ask: Callable[[], Coroutine[Any, Any, Any]], handed_out: HandedOut
+        self, method: str, acquire: Callable[[], Coroutine[Any, Any, Any]], handed_out: HandedOut
     ) -> None:
-        self._verb = verb
-        self._left = [verb]
-        handed_out.other(partial("".join, self._left))  # which knows no transaction: no cycle
-        self._ask: Callable[[], Coroutine[Any, Any, _T]] = ask
+        self._verb = method
+        self._left = [method]
+        handed_out.other(partial("".join, self._left))  # holds no transaction: avoids a cycle
+        self._ask: Callable[[], Coroutine[Any, Any, _T]] = acquire
 
     def __await__(self) -> Generator[Any, Any, _T]:
         self._left.clear()
@@ -42,9 +44,9 @@ class Enlisting(Generic[_T]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """The transaction goes on."""
+        """Do nothing: the transaction continues after the block."""
 
-    if not TYPE_CHECKING:  # a type checker is to find the mistake by itself
+    if not TYPE_CHECKING:  # let type checkers report the missing await
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(

@@ -1,7 +1,7 @@
-"""A branch is looked at before its end, in one exchange, and made ready for it.
+"""The pre-commit check, which reads a branch's state and readies it for PREPARE or COMMIT.
 
-Where the database has foreign tables, the locks on them are looked at as well: nothing else tells
-of work in other databases. Where it has none, that would cost more than all the rest.
+If the database has foreign tables, the branch's locks are read too, because nothing else reveals
+writes to other databases. Otherwise that query is skipped: it costs more than all the rest.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from syncpoint.participants.postgres.statements import Examination
 
 
 class Examiner:
-    """Examines the branches of one participant.
+    """Pre-commit checks for the branches of one participant.
 
-    Nothing that could commit is sent here, so that every failure is definite: `votes.Refused`.
-    `identify` is `Finisher.identify`.
+    Nothing sent here can commit, so every failure is a definite no and raises `BranchRejected`.
+    `identify` is `BranchCompleter.identify`.
     """
 
     def __init__(
@@ -29,7 +29,7 @@ class Examiner:
         self._name = participant
         self._identify = identify
         self._has_foreign_tables = False
-        """The database had some when it was looked at last."""
+        """True once a check has found foreign tables in the database."""
 
     async def examine(
         self,
@@ -41,36 +41,36 @@ class Examiner:
         patience: float,
         first: bytes = b"",
     ) -> Examination:
-        """What the server says of the branch that is open on this session, after `first` was done.
+        """Run the SQL `first`, then return the state of the session's open branch.
 
-        Its current role is that of `login_role` afterwards, and its commit waits for standbys.
-        `patience` is for what was deferred to the end, in seconds.
+        Afterwards the login role is the current role, and the commit will wait for synchronous
+        standbys. `timeout` limits deferred work such as constraint triggers, in seconds.
         """
         if first:
             await self._do(session, first, patience)
         seconds = max(terms.seconds_left, 1.0)
-        closely = is_called or self._has_foreign_tables
-        found = await self._look(session, closely=closely, seconds=seconds)
-        if found.foreign_servers is None:
+        with_locks = is_called or self._has_foreign_tables
+        state = await self._look(session, closely=with_locks, seconds=seconds)
+        if state.foreign_servers is None:
             self._has_foreign_tables = True
-            found = await self._look(session, closely=True, seconds=seconds)
-        if found.marker != str(terms.xid):
+            state = await self._look(session, closely=True, seconds=seconds)
+        if state.marker != str(terms.xid):
             raise votes.Refused(votes.raw_commit(self._name), votes.RAW_COMMIT)
-        # What is refused here at the end must be refused before other databases commit.
-        if not found.login_role or found.writes_elsewhere:
+        # Deferred constraints must fail here before foreign servers commit.
+        if not state.login_role or state.writes_elsewhere:
             await self._do(session, statements.SETTLE + login_role, patience)
-        if not found.is_same_server:
+        if not state.is_same_server:
             try:
                 await self._identify(session)
             except (DatabaseUnavailable, ConfigurationError) as error:
                 retryable = isinstance(error, DatabaseUnavailable)
                 raise votes.Refused(str(error), str(error), retryable=retryable) from error
-        if not found.replicated:
+        if not state.replicated:
             await session.ask(statements.REPLICATE)
-        return found
+        return state
 
-    async def _do(self, session: ServerConnection, statement: bytes, patience: float) -> None:
-        reply = await session.ask(statement, patience)
+    async def _do(self, session: ServerConnection, statement: bytes, timeout: float) -> None:
+        reply = await session.ask(statement, timeout)
         if not reply.succeeded:
             raise votes.Refused(
                 f"{self._name}: {reply}",

@@ -33,16 +33,16 @@ def run_blocking(exchange: PQGen[_T], socket: int, timeout: float | None = None)
     deadline = None if timeout is None else monotonic() + timeout
     poll = select.poll()
     try:
-        wanted = next(exchange)
+        events_needed = next(exchange)
         while True:
-            poll.register(socket, _POLL_MASKS[wanted])
+            poll.register(socket, _POLL_MASKS[events_needed])
             if polled := poll.poll(_SIGNAL_CHECK_MS):
                 events = polled[0][1]
                 if events & select.POLLNVAL:
                     raise psycopg.OperationalError("connection socket closed")
                 # libpq reports a hang-up or an error when it reads.
                 ready: Any = READ if events & ~select.POLLOUT else 0
-                wanted = exchange.send(ready | WRITE if events & select.POLLOUT else ready)
+                events_needed = exchange.send(ready | WRITE if events & select.POLLOUT else ready)
             if deadline is not None and monotonic() >= deadline:
                 raise ExchangeTimeout("no answer in time")
     except StopIteration as stop:

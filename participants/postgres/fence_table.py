@@ -1,11 +1,11 @@
-"""The table of tokens: its SQL. Nothing here connects.
+"""SQL for the fencing-token table. No I/O.
 
-A row holds the greatest token that has come with the name of a lock. Every transaction under the
-lock writes the row first, also with an equal token and also if it only reads. So transactions of
-former and later holders take turns, the later one begins with a snapshot that has all of the former
-one's, and a prepared branch keeps the next holder waiting until it has ended.
+Each row holds the highest token seen for a lock name. Every transaction under the lock writes that
+row first, even if its token is equal or it only reads. This serializes the transactions of
+successive holders: the later one starts with a snapshot that includes all of the earlier one's
+work, and a prepared branch blocks the next holder until it completes.
 
-A database can have several such tables, in the schemas of different services. A transaction writes
+A database can have several fence tables, in the schemas of different services. A transaction writes
 all that it can use, so that it excludes every process that knows only one of them.
 """
 
@@ -28,7 +28,7 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 
 GRANT = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {TABLE} TO"
-"""For the role of the participant."""
+"""Privileges for the participant's role."""
 
 _TOKEN_BITS = 42
 _TOKEN_MASK = (1 << _TOKEN_BITS) - 1
@@ -91,7 +91,7 @@ def fence_statements(
         setting = "'idle_in_transaction_session_timeout'"
         limit = f"extract(epoch FROM current_setting({setting})::interval) * 1000"
         calls.append(f"set_config({setting}, least({limit}, {ttl_ms:d})::bigint::text, true)")
-    if tables.has_unusable:  # holders that have no table in common still take turns
+    if tables.has_unusable:  # serialize holders that have no table in common
         calls += [f"pg_advisory_xact_lock({_label(lock) & ~_TOKEN_MASK:d})" for lock in locks]
     first, *others = tables.usable
     return [arrive(first, locks, calls), *(arrive(table, locks) for table in others)]
@@ -147,7 +147,7 @@ SELECT NULL, pg_terminate_backend(pid) FROM former WHERE pid IS NOT NULL
 
 
 def forget(table: str, before: int, limit: int) -> str:
-    """Delete tokens so old that nobody can come with a smaller one; those in use are left."""
+    """Build a DELETE of unlocked rows whose tokens are too old for a smaller one to arrive."""
     return (
         f"DELETE FROM {table} WHERE name IN (SELECT name FROM {table} "
         f"WHERE token < {before:d} LIMIT {limit:d} FOR UPDATE SKIP LOCKED)"

@@ -21,23 +21,23 @@ if TYPE_CHECKING:
 async def fenced(
     participant: PostgreSQL, lock: Held
 ) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
-    """See `PostgreSQL.fenced`."""
+    """Run the block in a local transaction that first checks the lock's fencing token."""
     async with Scope(lock.coordinator.engine, _options(participant, lock)):
         yield await participant.connection(lock=lock)
 
 
 @contextmanager
 def fenced_blocking(participant: PostgreSQL, lock: Held) -> Iterator[psycopg.Connection[Any]]:
-    """The same for a thread."""
+    """Run the block in a synchronous local transaction that first checks the fencing token."""
     with BlockingScope(lock.coordinator.blocking, _options(participant, lock)):
         yield participant.blocking.connection(lock=lock)
 
 
 def _options(participant: PostgreSQL, lock: Held) -> Options:
-    what = f"{participant.name}.fenced()"
+    caller = f"{participant.name}.fenced()"
     if running() is not None:
         raise TransactionError(
-            f"{what} is a transaction of its own, and another one runs here: ask that for "
+            f"{caller} starts its own transaction, but another one is active: use "
             f"{participant.name}.connection(lock=lock)"
         )
-    return Options(timeout=lock.coordinator.settings.timeout, what=what)
+    return Options(timeout=lock.coordinator.settings.timeout, what=caller)

@@ -1,7 +1,7 @@
-"""Lets a branch begin with the tokens of the locks that it works under; see `fence_table`.
+"""Fencing-token checks at the start of a branch; the SQL is in `fence_table`.
 
-It is a statement of the branch like any other: what it waits for is found out, and it ends with the
-deadline. While it waits for a former holder, that holder's transaction is ended.
+The check is an ordinary statement of the branch, so its lock waits are diagnosed and the deadline
+applies. While it is blocked by a previous lock holder, that holder's transaction is aborted.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ EVICTION_INTERVAL_SECONDS = 0.25
 FORGET_SECONDS = 3600.0
 FORGOTTEN_MOST = 1000
 _MENDED_BY_PEOPLE = ("42P01", "42501")
-"""A table that is not there, and rights that are missing."""
+"""undefined_table and insufficient_privilege, which an operator must fix."""
 
 
 class Fences:
-    """Those of the participant `name`; `opened` is what it has while it is open."""
+    """Fencing-token checks for one PostgreSQL participant."""
 
-    def __init__(self, name: str, opened: Callable[[], OpenedPostgreSQL]) -> None:
+    def __init__(self, name: str, get_manager: Callable[[], OpenedPostgreSQL]) -> None:
         self._name = name
-        self._opened = opened
+        self._opened = get_manager
         self._found: tuple[OpenedPostgreSQL, FenceTables] | None = None
         self._found_at = 0.0
         self._forgot_at = float("-inf")
@@ -68,40 +68,41 @@ class Fences:
     async def pass_through(
         self, transaction: GlobalTransaction, entry: _Entry, lock: Held | None
     ) -> None:
-        """Send what the branch has not sent yet, before anything else; on the event loop.
+        """Check the tokens of all locks that the branch has not checked yet; on the event loop.
 
-        Raises `LockLost`, which dooms the transaction, and `TransactionError` if there was work in
-        the branch before.
+        Raises:
+            LockLost: The database has seen a later token. The transaction becomes rollback-only.
+            TransactionError: The branch was used before the lock was named.
         """
         async with entry.lock:
-            for wanted, held in self._left(transaction, entry, lock):
+            for required, held in self._left(transaction, entry, lock):
                 tables = await self._tables(transaction)
-                lease: Any = entry.lease
+                managed: Any = entry.lease
                 with self._explained(tables), self._evicting(transaction, held):
                     counts = [
-                        (await psycopg.AsyncCursor(lease).execute(statement)).rowcount
-                        for statement in fence_table.fence_statements(tables, held, wanted.ttl_ms)
+                        (await psycopg.AsyncCursor(managed).execute(statement)).rowcount
+                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
                     ]
-                self._passed(transaction, entry, wanted, held, min(counts))
+                self._passed(transaction, entry, required, held, min(counts))
 
     def pass_through_blocking(
         self, transaction: GlobalTransaction, entry: _Entry, lock: Held | None
     ) -> None:
-        """The same for a synchronous transaction; called in its thread."""
+        """Check the tokens for a synchronous transaction; called in its thread."""
         with entry.thread_lock:
-            for wanted, held in self._left(transaction, entry, lock):
+            for required, held in self._left(transaction, entry, lock):
                 tables = transaction.run(self._tables(transaction))
-                lease: Any = entry.lease
+                managed: Any = entry.lease
                 with self._explained(tables), self._evicting(transaction, held):
                     counts = [
-                        psycopg.Cursor(lease).execute(statement).rowcount
-                        for statement in fence_table.fence_statements(tables, held, wanted.ttl_ms)
+                        psycopg.Cursor(managed).execute(statement).rowcount
+                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
                     ]
-                self._passed(transaction, entry, wanted, held, min(counts))
+                self._passed(transaction, entry, required, held, min(counts))
 
     @contextmanager
     def _evicting(self, transaction: GlobalTransaction, held: Sequence[HeldLock]) -> Iterator[None]:
-        """End the transactions of former holders for as long as the block waits; any thread."""
+        """Abort previous holders' transactions while the block runs. Thread-safe."""
         eviction = asyncio.run_coroutine_threadsafe(
             self._evict(transaction, held), transaction.loop
         )
@@ -122,9 +123,9 @@ class Fences:
     def _left(
         self, transaction: GlobalTransaction, entry: _Entry, lock: Held | None
     ) -> Iterator[tuple[Held, Sequence[HeldLock]]]:
-        wanted = [*transaction.guarding, *([] if lock is None else [lock])]
-        for each in dict.fromkeys(wanted):
-            if each in entry.fences:
+        required = [*transaction.guarding, *([] if lock is None else [lock])]
+        for candidate in dict.fromkeys(required):
+            if candidate in entry.fences:
                 continue
             if entry.is_used:
                 raise TransactionError(
@@ -133,7 +134,7 @@ class Fences:
                     "or session(), and take several names with one coordinator.lock(...)"
                 )
             try:
-                yield each, each.held
+                yield candidate, candidate.held
             except LockLost as lost:
                 transaction.doom_by_lock(lost)
                 raise
@@ -147,7 +148,7 @@ class Fences:
         rows: int,
     ) -> None:
         if rows != len(held):
-            names = ", ".join(repr(each.name) for each in held)
+            names = ", ".join(repr(held_lock.name) for held_lock in held)
             lost = lock.lose(held[0].name, f"{self._name} has seen a later holder of {names}")
             transaction.doom_by_lock(lost)
             raise lost
@@ -166,30 +167,34 @@ class Fences:
                     raise TransactionAborted(reason, retryable=True) from error
                 raise ConfigurationError(self._missing()) from error
             if may_pass(error):
-                reason = f"{self._name} does not let the lock's holder work yet: {error}"
+                reason = f"the fencing check on {self._name} failed temporarily: {error}"
                 raise TransactionAborted(reason, retryable=True) from error
             raise
 
-    # The table.
+    # Table lookup and retention.
 
     async def _tables(self, transaction: GlobalTransaction) -> FenceTables:
         """Return the database's fence tables, and delete their old rows from time to time.
 
         The result is cached only briefly: another service may create a table at any time.
         """
-        opened = self._opened()
-        now, cached = opened.loop.time(), self._found
-        if cached is None or cached[0] is not opened or now > self._found_at + TABLES_CACHE_SECONDS:
+        manager = self._opened()
+        now, cached = manager.loop.time(), self._found
+        if (
+            cached is None
+            or cached[0] is not manager
+            or now > self._found_at + TABLES_CACHE_SECONDS
+        ):
             tables = await self._find()
             if not tables.usable:
                 raise ConfigurationError(self._missing())
-            self._found, self._found_at = (opened, tables), now
+            self._found, self._found_at = (manager, tables), now
         else:
             tables = cached[1]
         if now >= self._forgot_at + FORGET_SECONDS:
             self._forgot_at = now
-            forgetting = self._forget(tables.usable, transaction.keys_kept_since_ms)
-            self._forgetting = opened.loop.create_task(forgetting)
+            purge = self._forget(tables.usable, transaction.keys_kept_since_ms)
+            self._forgetting = manager.loop.create_task(purge)
         return tables
 
     async def _find(self) -> FenceTables:
@@ -207,9 +212,9 @@ class Fences:
             return reply.rows
         if is_configuration(reply.sqlstate):
             raise ConfigurationError(f"{self._missing()}: {reply}")
-        raise DatabaseUnavailable(f"{self._name} does not answer for its tokens yet: {reply}")
+        raise DatabaseUnavailable(f"fence table query on {self._name} failed: {reply}")
 
     async def _forget(self, tables: Sequence[str], before: int) -> None:
         for table in tables:
-            with suppress(TransactionError):  # the next one will do
+            with suppress(TransactionError):  # the next purge catches up
                 await self._ask(fence_table.forget(table, before, FORGOTTEN_MOST))

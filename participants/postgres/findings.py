@@ -1,4 +1,4 @@
-"""What a PostgreSQL server's settings mean for transactions: pure."""
+"""Evaluate a PostgreSQL server's configuration for `syncpoint check`. No I/O."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ def judge(
     log: LogId | None,
     settings: Settings,
 ) -> Iterator[Finding]:
-    """Everything, in the order in which it is shown. `location` is for people.
+    """Yield all findings in display order.
 
-    `pools` are the sizes of the pools that one process has on the server, its own one first.
+    `location` is for display. `pools` holds one process's pool sizes on the server, starting with
+    this database's.
     """
     yield Finding(
         "connection",
@@ -41,8 +42,8 @@ def judge(
     if problem is not None:
         yield _must(*problem)
     elif server.version < VERSION_MAINTAINED * 10000:
-        message = f"PostgreSQL {server.version // 10000} gets no corrections any more"
-        yield Finding("version", Level.NOTE, message, "upgrade to a version that does")
+        message = f"PostgreSQL {server.version // 10000} no longer receives fixes"
+        yield Finding("version", Level.NOTE, message, "upgrade to a supported version")
     yield from _role(server)
     if problem is None:
         yield from _slots(server, pools)
@@ -61,11 +62,11 @@ def judge(
 def _role(server: Server) -> Iterator[Finding]:
     role = server.role
     if server.forbidden or not server.sees_prepared:
-        closed = [f"EXECUTE ON FUNCTION pg_catalog.{name}" for name in server.forbidden]
+        missing = [f"EXECUTE ON FUNCTION pg_catalog.{name}" for name in server.forbidden]
         if not server.sees_prepared:
-            closed.append("SELECT ON pg_catalog.pg_prepared_xacts")
-        grants = "; ".join(f"GRANT {each} TO {quoted(role)}" for each in closed)
-        message = f"role {role} lacks the right to {', '.join(closed)}"
+            missing.append("SELECT ON pg_catalog.pg_prepared_xacts")
+        grants = "; ".join(f"GRANT {privilege} TO {quoted(role)}" for privilege in missing)
+        message = f"role {role} lacks the right to {', '.join(missing)}"
         fix = f"as a superuser, in database {server.database}: {grants}"
         if server.sees_prepared and FOR_OLDER_COPIES.issuperset(server.forbidden):
             message += ": an older copy of the server in its place would not be noticed"
@@ -78,7 +79,7 @@ def _role(server: Server) -> Iterator[Finding]:
             "role",
             Level.NOTE,
             f"role {role} is a superuser, which is far more than is needed",
-            "make a role of its own for the service: `syncpoint check --role-sql` prints the SQL",
+            "create a dedicated role for the service: `syncpoint check --role-sql` prints the SQL",
         )
     else:
         yield Finding(
@@ -107,65 +108,71 @@ def _slots(server: Server, pools: Sequence[int]) -> Iterator[Finding]:
     slots = server.number("max_prepared_transactions")
     usable = slots - max(1, round(slots * RESERVE_SHARE))
     by_slots, by_connections = usable // sum(pools), _room(server) // _all_taken(pools)
-    wanted = max(SLOTS_ADVISED, server.number("max_connections"))
+    recommended = max(SLOTS_ADVISED, server.number("max_connections"))
     fix = (
-        f"ALTER SYSTEM SET max_prepared_transactions = {wanted}; then restart the server, its "
+        f"ALTER SYSTEM SET max_prepared_transactions = {recommended}; then restart the server, its "
         "standbys first; or lower pool_size"
     )
-    told = f"max_prepared_transactions is {slots}, of which {usable} can be used beside the reserve"
+    message = (
+        f"max_prepared_transactions is {slots}, of which {usable} can be used beside the reserve"
+    )
     if by_slots == 0:
-        whose = f"the {sum(pools)} of {'one pool' if len(pools) == 1 else 'its pools'}"
-        yield _must("slots", f"{told}: less than {whose}{_in_databases(pools)}", fix)
+        demand = f"the {sum(pools)} of {'one pool' if len(pools) == 1 else 'its pools'}"
+        yield _must("slots", f"{message}: less than {demand}{_in_databases(pools)}", fix)
     elif by_slots < by_connections:
         yield Finding(
             "slots",
             Level.NOTE,
-            f"{told}: enough for {_processes(by_slots)} of {_sizes(pools)} at full load; "
+            f"{message}: enough for {_processes(by_slots)} of {_sizes(pools)} at full load; "
             f"max_connections has room for {by_connections}. Further ones wait for slots",
             fix,
         )
     else:
         yield Finding(
-            "slots", Level.OK, f"{told}: enough for {_processes(by_slots)} of {_sizes(pools)}"
+            "slots", Level.OK, f"{message}: enough for {_processes(by_slots)} of {_sizes(pools)}"
         )
 
 
 def _branches(
-    server: Server, found: Sequence[Prepared], log: LogId | None, settings: Settings
+    server: Server, prepared: Sequence[Prepared], log: LogId | None, settings: Settings
 ) -> Iterator[Finding]:
-    """What is prepared: ours, of other decision logs, of others; since when, and whose."""
+    """Report the prepared branches by decision log, age and owner."""
     slots = server.number("max_prepared_transactions")
-    of_log = [each for each in found if log and each.gid.startswith(Xid.prefix(log))]
-    of_other_logs = [each for each in found if Xid.parse(each.gid) and each not in of_log]
-    ours = [each for each in of_log if each.here]
+    in_log = [branch for branch in prepared if log and branch.gid.startswith(Xid.prefix(log))]
+    in_other_logs = [
+        branch for branch in prepared if Xid.parse(branch.gid) and branch not in in_log
+    ]
+    ours = [branch for branch in in_log if branch.here]
     counts = {
         "ours": len(ours),
-        "ours in other databases of this server": len(of_log) - len(ours),
-        "of other decision logs" if log else "of decision logs": len(of_other_logs),
-        "of others": len(found) - len(of_log) - len(of_other_logs),
+        "ours in other databases of this server": len(in_log) - len(ours),
+        "of other decision logs" if log else "of decision logs": len(in_other_logs),
+        "of others": len(prepared) - len(in_log) - len(in_other_logs),
     }
-    told = f"{len(found)} of {slots} slots are in use"
-    if found:
-        told += ": " + ", ".join(f"{count} {whose}" for whose, count in counts.items() if count)
-        told += f"; the oldest for {_age(found[0].age)}"
-    if len(found) >= slots:
+    message = f"{len(prepared)} of {slots} slots are in use"
+    if prepared:
+        message += ": " + ", ".join(
+            f"{count} {category}" for category, count in counts.items() if count
+        )
+        message += f"; the oldest for {_age(prepared[0].age)}"
+    if len(prepared) >= slots:
         fix = (
             "run `syncpoint recover`; the programs that prepared the others must end those; or "
             "raise the setting"
         )
-        yield _must("branches", told, fix)
+        yield _must("branches", message, fix)
     else:
-        yield Finding("branches", Level.OK, told)
+        yield Finding("branches", Level.OK, message)
     limit = settings.timeout_max
-    if old := [each for each in ours if each.age > limit]:
+    if old := [branch for branch in ours if branch.age > limit]:
         yield Finding(
             "old branches",
             Level.NOTE,
             f"{len(old)} of ours are prepared for longer than the longest deadline ({limit:g} s), "
             f"the oldest for {_age(old[0].age)}: they hold their locks and hold back vacuum",
-            "run `syncpoint recover`, which says why if it cannot end them",
+            "run `syncpoint recover`, which reports the reason if it cannot resolve them",
         )
-    if old := [each for each in found if each not in of_log and each.age > limit]:
+    if old := [branch for branch in prepared if branch not in in_log and branch.age > limit]:
         yield Finding(
             "foreign branches",
             Level.NOTE,
@@ -177,17 +184,18 @@ def _branches(
         )
     if server.is_superuser:
         return
-    if owners := sorted({each.owner for each in ours if each.owner} - {server.role}):
+    if owners := sorted({branch.owner for branch in ours if branch.owner} - {server.role}):
         yield _must(
             "owners",
             f"branches of ours were prepared by {', '.join(owners)}, and role {server.role} may "
             "not end them",
             f"connect as {owners[0]} in every process that shares the decision log",
         )
-    if left := [each for each in ours if each.owner is None]:
+    if orphaned := [branch for branch in ours if branch.owner is None]:
         yield _must(
             "dropped role",
-            f"{len(left)} of ours were prepared by {_role_of(left[0])}: only a superuser may end "
+            f"{len(orphaned)} of ours were prepared by {_role_of(orphaned[0])}: only a "
+            "superuser may end "
             "them",
             "run `syncpoint recover` once with the url of a superuser",
         )
@@ -198,17 +206,20 @@ def _role_of(branch: Prepared) -> str:
 
 
 def _connections(server: Server, pools: Sequence[int]) -> Iterator[Finding]:
-    room, needed = _room(server), _all_taken(pools)
-    told = (
-        f"{room} connections are open to role {server.role}, {server.sessions} of the server's are "
+    limit, needed = _room(server), _all_taken(pools)
+    message = (
+        f"{limit} connections are open to role {server.role}, {server.sessions} of the "
+        "server's are "
         f"in use now; one process takes up to {needed} ({_sizes(pools)} and "
         f"{FINISHING_CONNECTIONS} to end branches{', each' if len(pools) > 1 else ''})"
     )
-    if room < needed:
-        yield _must("connections", told, MORE_ROOM)
+    if limit < needed:
+        yield _must("connections", message, MORE_ROOM)
     else:
         yield Finding(
-            "connections", Level.OK, f"{told}: room for {_processes(room // needed)} at full load"
+            "connections",
+            Level.OK,
+            f"{message}: room for {_processes(limit // needed)} at full load",
         )
 
 
@@ -226,30 +237,32 @@ def _pooler(server: Server) -> Iterator[Finding]:
         yield Finding(
             "pooler",
             Level.NOTE,
-            "a pooler such as pgbouncer sits between: it is seen to share no session just now",
+            "a pooler such as pgbouncer sits between: no shared session was observed",
             "make sure that it has pool_mode = session for this database; better, connect to the "
             "server itself, since the adapter has a pool of its own",
         )
 
 
 def _pooler_size(server: Server, pool_size: int) -> Iterator[Finding]:
-    most, found = most_taken(pool_size), server.lent_at_once
+    needed, available = most_taken(pool_size), server.lent_at_once
     if not server.has_pooler:
         return
-    if found < most:
+    if available < needed:
         yield Finding(
             "pooler size",
             Level.NOTE,
-            f"the pooler gives {found} connections at a time just now, which all processes share; "
-            f"one process takes up to {most} (pool_size {pool_size} and {FINISHING_CONNECTIONS} to "
+            f"the pooler gives {available} connections at a time just now, which all "
+            "processes share; "
+            f"one process takes up to {needed} (pool_size {pool_size} and "
+            f"{FINISHING_CONNECTIONS} to "
             "end branches). The transactions of others wait meanwhile",
-            f"set default_pool_size of the pooler to {most} for each process, or lower pool_size",
+            f"set default_pool_size of the pooler to {needed} for each process, or lower pool_size",
         )
     else:
         yield Finding(
             "pooler size",
             Level.OK,
-            f"the pooler gives the {most} connections that one process takes at most",
+            f"the pooler gives the {needed} connections that one process takes at most",
         )
 
 
@@ -301,20 +314,20 @@ def _timeouts(server: Server, begin: Begin, settings: Settings) -> Iterator[Find
         limits.append("lock_timeout")
     shorter = [name for name in limits if 0 < server.number(name) < settings.timeout * 1000]
     for name in shorter:
-        told = (
+        message = (
             f"{name} is {server.number(name) / 1000:g} s{_from(server, name)}, shorter than the "
             f"deadline of a transaction ({settings.timeout:g} s)"
         )
         if name == "transaction_timeout":
-            told += ": the server ends the session in the middle of the transaction"
-            yield _must(name, told, f"{_reset(server, name, '0')}; or lower the setting timeout")
+            message += ": the server ends the session in the middle of the transaction"
+            yield _must(name, message, f"{_reset(server, name, '0')}; or lower the setting timeout")
         elif name == "idle_in_transaction_session_timeout":
-            told += "; every branch sets its own by its deadline, so that this one cuts nothing"
-            yield Finding(name, Level.OK, told)
+            message += "; every branch sets its own from its deadline, so this one has no effect"
+            yield Finding(name, Level.OK, message)
         else:
-            told += ": a statement that takes longer fails, and its transaction is rolled back"
-            fix = f"if that is not meant: {_reset(server, name, '0')}"
-            yield Finding(name, Level.NOTE, told, fix)
+            message += ": a statement that takes longer fails, and its transaction is rolled back"
+            fix = f"if that is not intended: {_reset(server, name, '0')}"
+            yield Finding(name, Level.NOTE, message, fix)
     if not shorter:
         yield Finding("timeouts", Level.OK, f"none is below the deadline ({settings.timeout:g} s)")
     if idle := server.number("idle_session_timeout"):
@@ -327,21 +340,21 @@ def _timeouts(server: Server, begin: Begin, settings: Settings) -> Iterator[Find
 
 
 def _clock(server: Server) -> Iterator[Finding]:
-    off = abs(server.ahead)
-    if off - server.unsure <= SKEW_SECONDS_MAX:
-        yield Finding("clock", Level.OK, f"{off:.1f} s from this machine's")
+    skew = abs(server.ahead)
+    if skew - server.unsure <= SKEW_SECONDS_MAX:
+        yield Finding("clock", Level.OK, f"{skew:.1f} s from this machine's")
         return
     yield Finding(
         "clock",
         Level.NOTE,
-        f"the server's is {off:.1f} s {'ahead of' if server.ahead > 0 else 'behind'} this "
+        f"the server's is {skew:.1f} s {'ahead of' if server.ahead > 0 else 'behind'} this "
         "machine's: ages are shown wrong by as much, outcomes do not depend on it",
         "let both machines follow a time server (NTP)",
     )
 
 
 def quoted(name: str) -> str:
-    """The name of a role or a database as it is written in SQL."""
+    """Quote a role or database name for SQL."""
     return Identifier(name).as_string()
 
 
@@ -350,26 +363,26 @@ def _must(subject: str, message: str, fix: str) -> Finding:
 
 
 def _room(server: Server) -> int:
-    """How many connections the role may have at a time, those in use now among them."""
-    room = server.number("max_connections")
+    """Return the role's maximum number of connections, including those in use."""
+    limit = server.number("max_connections")
     if server.is_superuser:
-        return room
-    room -= server.number("superuser_reserved_connections") + server.number("reserved_connections")
-    limits = [each for each in (server.role_limit, server.database_limit) if each >= 0]
-    return min(room, *limits) if limits else room
+        return limit
+    limit -= server.number("superuser_reserved_connections") + server.number("reserved_connections")
+    limits = [value for value in (server.role_limit, server.database_limit) if value >= 0]
+    return min(limit, *limits) if limits else limit
 
 
 def most_taken(pool_size: int) -> int:
-    """How many connections one process takes at most."""
+    """Return the maximum number of connections that one participant opens."""
     return pool_size + FINISHING_CONNECTIONS
 
 
 def _all_taken(pools: Sequence[int]) -> int:
-    return sum(most_taken(each) for each in pools)
+    return sum(most_taken(size) for size in pools)
 
 
 def _sizes(pools: Sequence[int]) -> str:
-    """The pools of one process, for people."""
+    """Describe one process's pool sizes."""
     return f"pool_size {' and '.join(map(str, dict.fromkeys(pools)))}{_in_databases(pools)}"
 
 
@@ -378,7 +391,7 @@ def _in_databases(pools: Sequence[int]) -> str:
 
 
 def _from(server: Server, setting: str) -> str:
-    """Where a setting was made, if that is not the server's own."""
+    """Describe where a setting comes from; empty for the server's own configuration."""
     return {
         "user": f" by ALTER ROLE {quoted(server.role)}",
         "database": f" by ALTER DATABASE {quoted(server.database)}",
@@ -389,7 +402,7 @@ def _from(server: Server, setting: str) -> str:
 
 
 def _reset(server: Server, setting: str, value: str) -> str:
-    """The SQL, or the words, that undo a setting for this role where it was made."""
+    """Return the SQL or the instruction that undoes a setting for this role at its source."""
     role, database = quoted(server.role), quoted(server.database)
     return {
         "user": f"ALTER ROLE {role} RESET {setting}",

@@ -1,12 +1,11 @@
-"""A connection that was made elsewhere and takes part: a framework's, or one of a user's own pool.
+"""Caller-owned connections that are passed to `enlist`, such as those of a framework's pool.
 
-It is the user's before and after. In between its end is ours: the verbs that would end the
-transaction or the session are shadowed on the object, and everything that it sends or reads passes
-through the lease, which is made over the same session.
+During the transaction, the methods that would end it or close the session are shadowed on the
+object, and all I/O passes through a managed connection over the same session.
 
-Before the function's caller goes on, the connection is the user's again. Where the protocol is not
-done with its session by then, as after a cancellation, the object becomes a closed connection,
-which every pool replaces, and the protocol goes on without it.
+The connection is restored before the transactional function returns to its caller. If the protocol
+still needs the session then, as after a cancellation, the user's object becomes a closed
+connection, which any pool replaces, and the protocol keeps the session.
 """
 
 from __future__ import annotations
@@ -46,45 +45,50 @@ from syncpoint.participants.postgres.work import AnyLease
 logger = logging.getLogger("syncpoint.postgres")
 
 RELEASE_SECONDS_MAX = 0.5
-"""So long a caller waits for his connection where the protocol is not done with it."""
+"""Seconds that the owner waits for the protocol to release its connection."""
 AROUND = "If its block ends inside the transactional function, put the block around the function"
 
 Driver = AsyncConnection[Any] | Connection[Any]
 
 
 class Guest:
-    """The home of a session that its user has lent.
+    """The `SessionOwner` of a caller-owned connection.
 
-    `owner` names who would roll back or close by itself while errors are handled, such as a session
-    of SQLAlchemy: that then only condemns the branch, and what went wrong reaches the user.
+    `owner` names a framework, such as SQLAlchemy, that rolls back or closes the connection during
+    its own error handling. Those calls only mark the branch rollback-only, so that the original
+    error reaches the user.
     """
 
-    login_role = b"SET LOCAL ROLE NONE"  # the role that it came with is its own again afterwards
+    login_role = b"SET LOCAL ROLE NONE"  # local, so the owner's role returns afterwards
 
     def __init__(self, raw: Driver, owner: str = "") -> None:
         self.raw = raw
         self._owner = owner
         self._handlers = (raw.pgconn.notice_handler, raw.pgconn.notify_handler)
         self._heard: list[PGnotify] = []
-        """Notifications that came with answers to the protocol, for `tell_what_was_heard`."""
+        """Notifications that arrived with protocol replies, for `deliver_notifications`."""
         self._is_pooled = psycopg_compat.belongs_to_pool(raw)
         self._suspended_threshold: int | None = None
         """The connection's `prepare_threshold`, while preparing is disabled for the branch."""
         self._transaction: GlobalTransaction | None = None
         self._shadowed: tuple[str, ...] = ()
         self._is_given_up = False
-        """Its owner has forgotten it, and nobody else would close it."""
+        """The framework has discarded the connection, so `restore` must close it."""
         self._guard = threading.Lock()
         self._is_in_use = False
-        """The protocol has its session."""
+        """True while the protocol holds the session."""
         self._is_taken_back = False
         self._released: Future[None] = Future()
 
     async def greet(self, participant: str, expected: Greeting, user: bytes) -> ServerConnection:
-        """The session, if it can take part. Nothing of the user's may be running on it.
+        """Check that the connection can be enlisted and return its session.
 
-        Raises `TransactionError` for its state and `ConfigurationError` for where it leads: to the
-        database of `expected`, and as `user`, or nobody could end its branch later.
+        No user statement may be running on it.
+
+        Raises:
+            TransactionError: The connection is not idle.
+            ConfigurationError: Its database or role differs from `expected` or `user`, so that
+                recovery could not complete its branch.
         """
         refuse_unless_at_rest(participant, self.raw)
         session = ServerConnection(self.raw)
@@ -93,7 +97,7 @@ class Guest:
         try:
             await session.greet()
         except BaseException:
-            session.close()  # an answer may still be on the way, which nobody must read
+            session.close()  # a late response must not be read by the owner
             self.release(session)
             raise
         try:
@@ -104,16 +108,17 @@ class Guest:
         return session
 
     def _refuse_unless_ours(
-        self, participant: str, found: Greeting, expected: Greeting, user: bytes
+        self, participant: str, actual: Greeting, expected: Greeting, user: bytes
     ) -> None:
-        there = f"{found.database!r} of the cluster {found.system_identifier}"
-        here = f"{expected.database!r} of the cluster {expected.system_identifier}"
-        if there != here:
+        actual_name = f"{actual.database!r} of the cluster {actual.system_identifier}"
+        expected_name = f"{expected.database!r} of the cluster {expected.system_identifier}"
+        if actual_name != expected_name:
             raise ConfigurationError(
-                f"the connection leads to database {there}, and participant {participant!r} is "
-                f"database {here}: enlist it with the participant of its own database"
+                f"the connection leads to database {actual_name}, and participant "
+                f"{participant!r} is "
+                f"database {expected_name}: enlist it with the participant of its own database"
             )
-        if found.in_recovery:
+        if actual.in_recovery:
             raise ConfigurationError(
                 f"the connection leads to a standby of {participant!r}, where nothing can be "
                 "prepared: connect it to the primary"
@@ -125,30 +130,30 @@ class Guest:
                 "branch after a crash: connect both as one role"
             )
 
-    def lend(self, lease: AnyLease, transaction: GlobalTransaction) -> None:
-        """From now on the connection is the lease's other face, until the transaction is left."""
-        lease.lock = self.raw.lock
-        shadows = {verb: self._verb(partial(refuse, verb)) for verb in INSTEAD}
+    def lend(self, managed: AnyLease, transaction: GlobalTransaction) -> None:
+        """Route the connection's I/O through `managed` until the transaction ends."""
+        managed.lock = self.raw.lock
+        shadows = {method: self._verb(partial(refuse, method)) for method in INSTEAD}
         if self._owner:
-            shadows |= self._verbs_of_owner(lease)
+            shadows |= self._verbs_of_owner(managed)
         else:
-            shadows |= self._verbs_of_block(lease)
-        shadows["wait"] = lease.wait
+            shadows |= self._verbs_of_block(managed)
+        shadows["wait"] = managed.wait
         with self._guard:
-            if self._is_taken_back:  # its thread was interrupted, and has gone on
+            if self._is_taken_back:  # its thread was interrupted and has moved on
                 return
             vars(self.raw).update(shadows)
             self._shadowed = tuple(shadows)
-            if not lease.can_prepare:  # its statement cache could not be emptied after a rollback
+            if not managed.can_prepare:  # its statement cache could not be emptied after a rollback
                 self._suspended_threshold = self.raw.prepare_threshold
                 self.raw.prepare_threshold = None
             self._listen()
         self._transaction = transaction
-        give_back = self._give_back_blocking if transaction.blocking else self._give_back
-        transaction.hooks.after_end.insert(0, give_back)  # others may use the connection
+        restore = self._give_back_blocking if transaction.blocking else self._give_back
+        transaction.hooks.after_end.insert(0, restore)  # first: later hooks may use the connection
 
     def release(self, session: ServerConnection) -> None:
-        """The protocol is done with it; it is closed if nobody can say what state it is in."""
+        """Take the session back from the protocol, and close it if its state is unknown."""
         if not session.closes_itself:
             session.channel.detach()
         with self._guard:
@@ -164,7 +169,7 @@ class Guest:
 
     @property
     def _may_go_back_too_early(self) -> bool:
-        """The function may still leave the block of its pool, which would lend it to others."""
+        """True if the function may still return the connection to a pool, which would reuse it."""
         return self._is_pooled and self._transaction is not None and not self._transaction.is_left
 
     async def replace(self, session: ServerConnection) -> ServerConnection:
@@ -187,9 +192,9 @@ class Guest:
             self.take_back()
 
     def take_back(self) -> None:
-        """It is the user's from here on: whole if the protocol is done with it, and else closed.
+        """Return the connection to its owner; it appears closed if the protocol still needs it.
 
-        Called where the user's function runs. Harmless when repeated.
+        Called in the user's task or thread. Idempotent.
         """
         with self._guard:
             if self._is_in_use and not self._is_taken_back:
@@ -206,32 +211,32 @@ class Guest:
         self.tell_what_was_heard()
 
     def tell_what_was_heard(self) -> None:
-        """Notifications reach the connection's own handlers, or wait for its `notifies()`."""
+        """Pass pending notifications to the connection's handlers or its `notifies()` queue."""
         handler = self._handlers[1]
-        heard, self._heard[:] = self._heard[:], []
-        for each in heard:
+        notifications, self._heard[:] = self._heard[:], []
+        for notification in notifications:
             try:
                 if handler is not None:
-                    handler(each)
-            except Exception as error:  # psycopg would raise it from a statement: here is none
-                message = "a handler of notifications raised %s at %s"
-                kind, place = logs.kind_of(error), logs.raised_at(error)
-                fields: dict[str, Any] = {"error": kind, "place": place}
+                    handler(notification)
+            except Exception as error:  # there is no statement to raise it from
+                message = "a notification handler raised %s at %s"
+                kind, location = logs.kind_of(error), logs.raised_at(error)
+                fields: dict[str, Any] = {"error": kind, "place": location}
                 logs.log_event(
-                    logger, logging.ERROR, "handler-failed", message, kind, place, **fields
+                    logger, logging.ERROR, "handler-failed", message, kind, location, **fields
                 )
 
     def _listen(self) -> None:
-        """Its own handlers of notices are heard, also while it takes part."""
+        """Reinstall the connection's own notice and notification handlers."""
         if self.raw.pgconn.status == ConnStatus.OK:
             self.raw.pgconn.notice_handler, self.raw.pgconn.notify_handler = self._handlers
 
-    def _verbs_of_owner(self, lease: Any) -> dict[str, Callable[..., Any]]:
-        """What it calls by itself. An isolation level is set for the transaction that runs."""
+    def _verbs_of_owner(self, managed: Any) -> dict[str, Callable[..., Any]]:
+        """Return overrides for the methods that the framework calls on its own."""
 
-        def condemn(what: str) -> None:
-            why = f"{lease.terms.participant} was {what} by {self._owner}"
-            lease.condemn(f"{why}: {lease.failure}" if lease.failure else why)
+        def condemn(action: str) -> None:
+            reason = f"{managed.terms.participant} was {action} by {self._owner}"
+            managed.condemn(f"{reason}: {managed.failure}" if managed.failure else reason)
 
         def close() -> None:
             self._is_given_up = True
@@ -241,31 +246,33 @@ class Guest:
             "rollback": self._verb(partial(condemn, "rolled back")),
             "close": self._verb(close),
             "set_autocommit": self._verb(refuse_autocommit),
-            "set_isolation_level": lambda to: lease.execute(statements.set_isolation_level(to)),
-            "set_read_only": lambda to: lease.execute(statements.set_read_only(to)),
-            "set_deferrable": lambda to: lease.execute(statements.set_deferrable(to)),
+            "set_isolation_level": lambda value: managed.execute(
+                statements.set_isolation_level(value)
+            ),
+            "set_read_only": lambda value: managed.execute(statements.set_read_only(value)),
+            "set_deferrable": lambda value: managed.execute(statements.set_deferrable(value)),
         }
 
-    def _verbs_of_block(self, lease: Any) -> dict[str, Callable[..., Any]]:
-        """What its own block or its pool's calls, if that ends inside the function.
+    def _verbs_of_block(self, managed: Any) -> dict[str, Callable[..., Any]]:
+        """Return overrides for a `with` block, of the connection or its pool, that ends too early.
 
-        An exception that leaves the block is the user's, and closing must not hide it.
+        An exception that leaves the block is the user's, and `close` must not mask it.
         """
 
         def commit() -> None:
             raise TransactionError(f"{refusal('commit')}. {AROUND}")
 
         def close() -> None:
-            went_back = self._is_pooled and not psycopg_compat.belongs_to_pool(self.raw)
-            if not went_back and sys.exc_info()[0] is None:
+            was_returned = self._is_pooled and not psycopg_compat.belongs_to_pool(self.raw)
+            if not was_returned and sys.exc_info()[0] is None:
                 refuse("close")
-            lease.condemn(f"{lease.terms.participant} was closed too early. {AROUND}")
+            managed.condemn(f"{managed.terms.participant} was closed too early. {AROUND}")
             self.take_back()
 
         return {"commit": self._verb(commit), "close": self._verb(close)}
 
     def _verb(self, call: Callable[..., None]) -> Callable[..., Any]:
-        """It as a method of the connection, which may have to be awaited."""
+        """Wrap a function as a coroutine function if the connection is asynchronous."""
         if isinstance(self.raw, Connection):
             return call
 
@@ -276,35 +283,33 @@ class Guest:
 
 
 def refuse_unless_at_rest(participant: str, raw: Driver) -> None:
-    """Raise `TransactionError` for a connection on which something is under way."""
+    """Raise `TransactionError` unless the connection is open, idle and not enlisted."""
     problem, fix = "", ""
     if "wait" in vars(raw):
-        problem = "it takes part in a transaction already"
-        fix = "Give each transaction one of its own"
+        problem = "it is already enlisted in a transaction"
+        fix = "Give each transaction its own connection"
     elif raw.closed:
         problem, fix = "it is closed or broken", "Open a new one"
     elif raw.pgconn.pipeline_status != PipelineStatus.OFF:
         problem, fix = "it is in pipeline mode", "Leave the pipeline first"
     elif raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
-        problem, fix = "a statement is running on it", "Wait for its end first"
+        problem, fix = "a statement is running on it", "Wait for it to finish"
     elif raw.pgconn.transaction_status != TransactionStatus.IDLE:
         problem = "it is a session with an open transaction, whose work would be left out"
-        fix = "Commit it, or hand it over before its first statement"
+        fix = "Commit it, or enlist it before its first statement"
     if problem:
         raise refused(participant, problem, fix)
 
 
 def refused(participant: str, problem: str, fix: str) -> TransactionError:
-    return TransactionError(
-        f"{participant} cannot take part with this connection: {problem}. {fix}"
-    )
+    return TransactionError(f"{participant} cannot use this connection: {problem}. {fix}")
 
 
 def kind_of(raw: object, *, blocking: bool) -> type[AnyLease]:
-    """On which face it is lent; raises `ConfigurationError` for what cannot be enlisted there."""
+    """Return the managed connection class for a connection; raise if it cannot be enlisted."""
     if isinstance(raw, Leased):
         raise TransactionError(
-            "this connection was given out by a participant and takes part already: just use it"
+            "this connection came from a participant and is already enlisted: just use it"
         )
     if isinstance(raw, Connection if blocking else AsyncConnection):
         return BlockingLease if blocking else Lease
@@ -324,39 +329,39 @@ def kind_of(raw: object, *, blocking: bool) -> type[AnyLease]:
     )
 
 
-def comes_from_sqlalchemy(something: object) -> bool:
-    """Whether it is of a class of SQLAlchemy, or derived from one; imports nothing."""
-    return any(each.__module__.startswith("sqlalchemy.") for each in type(something).__mro__)
+def comes_from_sqlalchemy(value: object) -> bool:
+    """Return True for an instance of a SQLAlchemy class, without importing SQLAlchemy."""
+    return any(cls.__module__.startswith("sqlalchemy.") for cls in type(value).__mro__)
 
 
 @asynccontextmanager
 async def driver_of(
-    made_elsewhere: Any, transaction: GlobalTransaction
+    candidate: Any, transaction: GlobalTransaction
 ) -> AsyncIterator[tuple[AsyncConnection[Any], str]]:
-    """The psycopg connection under it, and who would roll it back by itself, if anybody.
+    """Yield the underlying psycopg connection and the name of its framework, if any.
 
-    The block begins the branch; an exception that leaves it undoes everything.
+    The block begins the branch. If it raises, the candidate is restored.
     """
-    if comes_from_sqlalchemy(made_elsewhere):
+    if comes_from_sqlalchemy(candidate):
         from syncpoint.participants.postgres.session_joining import OWNER, joining
 
-        async with joining(made_elsewhere, transaction) as driver:
+        async with joining(candidate, transaction) as driver:
             yield driver, OWNER
         return
-    kind_of(made_elsewhere, blocking=False)
-    yield made_elsewhere, ""
+    kind_of(candidate, blocking=False)
+    yield candidate, ""
 
 
 @contextmanager
 def blocking_driver_of(
-    made_elsewhere: Any, transaction: GlobalTransaction
+    candidate: Any, transaction: GlobalTransaction
 ) -> Iterator[tuple[Connection[Any], str]]:
-    """The same for what belongs to synchronous functions."""
-    if comes_from_sqlalchemy(made_elsewhere):
+    """Like `unwrap_connection`, for a synchronous connection or session."""
+    if comes_from_sqlalchemy(candidate):
         from syncpoint.participants.postgres.session_joining import OWNER, joining_blocking
 
-        with joining_blocking(made_elsewhere, transaction) as driver:
+        with joining_blocking(candidate, transaction) as driver:
             yield driver, OWNER
         return
-    kind_of(made_elsewhere, blocking=True)
-    yield made_elsewhere, ""
+    kind_of(candidate, blocking=True)
+    yield candidate, ""

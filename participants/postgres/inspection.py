@@ -1,6 +1,6 @@
-"""`syncpoint check` for a PostgreSQL database: its settings against what is needed, with the fixes.
+"""`syncpoint check` for a PostgreSQL database.
 
-What is read stands in `observation`, and what it means in `findings`.
+`snapshot` reads the server's configuration, and `findings` evaluates it.
 """
 
 from __future__ import annotations
@@ -33,54 +33,56 @@ _FIXES = {
 
 
 async def inspect(
-    source: Source,
+    factory: Source,
     pool_size: int,
     begin: Begin,
     log: LogId | None,
     settings: Settings,
-    beside: Sequence[int] = (),
+    other_pool_sizes: Sequence[int] = (),
 ) -> list[Finding]:
-    """Everything that can be seen over a connection made as the participant makes its own.
+    """Connect as the participant does and return the findings. Changes nothing.
 
-    `begin` holds the limits that every branch sets for itself, and `beside` the sizes of the pools
-    that the same process has in other databases of the server. Changes nothing and never raises for
-    what the server does: that is a finding.
+    `begin` holds the timeouts that each branch sets, and `other_pool_sizes` this process's pools
+    for other databases on the server. Server errors are returned as findings, not raised.
     """
     try:
         async with asyncio.timeout(INSPECTION_SECONDS_MAX):
-            server = await read(source, most_taken(pool_size))
+            server = await read(factory, most_taken(pool_size))
     except psycopg.Error as error:
-        wrong, fix = refusal(source.location, str(error))
+        problem, fix = refusal(factory.location, str(error))
     except Unanswered as error:
-        wrong = f"{source.location} answers: {source.location.for_people(str(error))}"
+        problem = f"{factory.location} answers: {factory.location.for_people(str(error))}"
         fix = _FIXES.get(error.sqlstate, "see the log of the server")
     except DatabaseUnavailable as error:
-        wrong, fix = str(error), "correct what makes the engine's connections, or start the server"
+        problem, fix = (
+            str(error),
+            "correct what makes the engine's connections, or start the server",
+        )
     except ConfigurationError as error:
-        wrong, _, fix = str(error).partition(". Fix: ")
+        problem, _, fix = str(error).partition(". Fix: ")
     except TimeoutError:
-        wrong = f"{source.location} does not answer within {INSPECTION_SECONDS_MAX:g} s"
+        problem = f"{factory.location} does not answer within {INSPECTION_SECONDS_MAX:g} s"
         fix = f"look at the server and at the network to it{poolers.PERHAPS}"
     else:
-        pools = [pool_size, *beside]
-        return list(judge(server, str(source.location), pools, begin, log, settings))
-    return [Finding("connection", Level.MUST_CHANGE, wrong, fix)]
+        pools = [pool_size, *other_pool_sizes]
+        return list(judge(server, str(factory.location), pools, begin, log, settings))
+    return [Finding("connection", Level.MUST_CHANGE, problem, fix)]
 
 
-def role_sql(name: str, location: Location) -> str:
-    """SQL that makes a role for a service and gives it what the adapter needs, and no more.
+def role_sql(name: str, dsn: Location) -> str:
+    """Build SQL that creates a role with only the privileges that the participant needs.
 
-    The user of the url is taken for the role, unless it is the administrator's own.
+    The role is named after the URL's user, unless that is `postgres` or missing.
     """
-    given = conninfo_to_dict(location.conninfo)
-    user, database = str(given.get("user") or ""), str(given.get("dbname") or "")
+    options = conninfo_to_dict(dsn.conninfo)
+    user, database = str(options.get("user") or ""), str(options.get("dbname") or "")
     role = quoted("app" if user in ("", "postgres") else user)
-    place = one_line(f"{location}: run as a superuser in database {database or 'of the url'}")
+    heading = one_line(f"{dsn}: run as a superuser in database {database or 'of the url'}")
     functions = "\n".join(
-        f"GRANT EXECUTE ON FUNCTION pg_catalog.{each} TO {role};" for each in FUNCTIONS
+        f"GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role};" for function in FUNCTIONS
     )
     return f"""\
--- Participant {name}, {place}.
+-- Participant {name}, {heading}.
 -- All processes that share a decision log connect as this one role: a branch can be ended only
 -- by the role that prepared it, and by a superuser.
 CREATE ROLE {role} LOGIN NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION;

@@ -1,7 +1,4 @@
-"""What an asynchronous function holds: a psycopg connection that lives as long as its transaction.
-
-See `leased` for what both kinds of lease have in common.
-"""
+"""The asynchronous psycopg connection that user code holds during a global transaction."""
 
 from __future__ import annotations
 
@@ -24,20 +21,20 @@ _T = TypeVar("_T")
 
 
 class Lease(Leased[Row], AsyncConnection[Row]):
-    """A `psycopg.AsyncConnection` inside one transaction, which begins and ends without its help.
+    """A `psycopg.AsyncConnection` whose transaction the coordinator begins and ends.
 
-    Statements of concurrent tasks take turns. `transaction()` is a savepoint. Raises
-    `TransactionError` for the verbs that end a transaction, for any use after the transaction is
-    over, and after its deadline.
+    Statements of concurrent tasks are serialized, and `transaction()` creates a savepoint. It
+    raises `TransactionError` for methods that would end the transaction, and for any use after the
+    transaction's end or deadline.
     """
 
     async def wait(
         self, gen: PQGen[_T], interval: float = 1.0, timeout: float | None = None, **_: object
     ) -> _T:
-        """Run one exchange with the server; everything psycopg does comes through here."""
+        """Run one exchange with the server. All of psycopg's I/O passes through here."""
         self._enter(gen)
         try:
-            if timeout is not None:  # psycopg expects its own exception when the time is up
+            if timeout is not None:  # psycopg expects its own timeout exception
                 self._session.channel.detach()
                 return await super().wait(gen, timeout=timeout)
             result = await self._session.channel.run(gen)
@@ -56,7 +53,7 @@ class Lease(Leased[Row], AsyncConnection[Row]):
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncIterator[AsyncTransaction]:
-        """A savepoint, rolled back to when the block raises; the transaction itself goes on."""
+        """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _Savepoint(self, savepoint_name, force_rollback)
         if self.pgconn.pipeline_status != PipelineStatus.OFF:
             async with self.pipeline(), savepoint, self.pipeline():
@@ -66,12 +63,12 @@ class Lease(Leased[Row], AsyncConnection[Row]):
                 yield savepoint
 
     def cursor(self, *args: Any, **options: Any) -> Any:
-        """As psycopg's; refused as any other use is."""
-        if self._over:  # the rest is looked at when it is used
+        """Create a cursor, unless the transaction is over."""
+        if self._over:  # the other conditions are checked on first use
             self._refuse_if_over()
         cursor: Any = super().cursor(*args, **options)
-        kind: Any = type(cursor)
-        cursor.__class__ = cursors_like(kind)
+        cursor_class: Any = type(cursor)
+        cursor.__class__ = cursors_like(cursor_class)
         return self._watch(cursor)
 
     async def __aenter__(self) -> Lease[Row]:
@@ -83,7 +80,7 @@ class Lease(Leased[Row], AsyncConnection[Row]):
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> None:
-        """Leaving the block changes nothing: the transaction is not over."""
+        """Do nothing: the transaction continues after the block."""
 
     async def commit(self) -> NoReturn:
         refuse("commit")
@@ -110,23 +107,23 @@ class Lease(Leased[Row], AsyncConnection[Row]):
         refuse("tpc_rollback")
 
     async def cancel_safe(self, *, timeout: float = 30.0) -> None:
-        """As `cancel`, without blocking. `timeout` in seconds."""
+        """Cancel the running statement without blocking, waiting up to `timeout` seconds."""
         self._refuse_if_over()
         await super().cancel_safe(timeout=timeout)
 
     async def _interrupt(self, gen: PQGen[Any]) -> None:
-        """The task was cancelled in a statement: stop it politely while there is time.
+        """Cancel the statement of a cancelled task, or abandon the connection if that fails.
 
-        After the deadline nobody waits for a server that may never answer.
+        After the deadline it is abandoned immediately, because the server may never respond.
         """
         if self.pgconn.transaction_status != TransactionStatus.ACTIVE or self._lost:
             return
-        left = self.terms.seconds_left
-        if left <= 0:
+        remaining = self.terms.seconds_left
+        if remaining <= 0:
             self.lose(LATE)
             return
         try:
-            async with asyncio.timeout(min(left, CANCEL_SECONDS_MAX)):
+            async with asyncio.timeout(min(remaining, CANCEL_SECONDS_MAX)):
                 await self.cancel_safe(timeout=CANCEL_SECONDS_MAX)
                 await self._session.channel.run(gen)
         except psycopg.errors.QueryCanceled:
@@ -141,7 +138,7 @@ for _verb, _method in remembered(Lease, _VERBS, "terms.handed_out").items():
 
 
 class _Savepoint(AsyncTransaction):
-    """On a connection that is no longer usable it leaves the user's exception alone."""
+    """Savepoint that does not mask the user's exception if the connection is unusable."""
 
     async def __aexit__(
         self,
@@ -149,8 +146,8 @@ class _Savepoint(AsyncTransaction):
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> bool:
-        lease = self.connection
-        if exc_val is not None and isinstance(lease, Lease) and not lease.is_usable:
+        managed = self.connection
+        if exc_val is not None and isinstance(managed, Lease) and not managed.is_usable:
             self.status = self.Status.FAILED
             return False
         return await super().__aexit__(exc_type, exc_val, exc_tb)

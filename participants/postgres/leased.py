@@ -1,11 +1,11 @@
-"""What both kinds of lease have in common: how long they live, and what they refuse.
+"""Base class of managed connections: psycopg connections that last for one transaction.
 
-A lease is a new object for each transaction over a session that is used again and again, so that an
-old one, and every cursor made from it, can be refused when its transaction is over. Everything
-psycopg sends or reads passes through `wait`, which is where a dead lease refuses.
+Each transaction gets a new connection object over a reused server session, so that a stale object
+and its cursors can be rejected afterwards. All of psycopg's I/O passes through `wait`, where that
+check is made.
 
-A lease is ended on the event loop, while its user may be in the middle of a statement, in another
-thread even: `_guard` makes each of these steps happen at once.
+The event loop may invalidate a connection while its user is running a statement, even in another
+thread. `_guard` makes each of these state changes atomic.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ _background: set[asyncio.Task[None]] = set()
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """What a lease is given under; times in seconds of the clock of `loop`.
+    """The branch and the deadlines of a managed connection, with times on the clock of `loop`.
 
-    `waits_end` is until when to wait for what others hold.
+    `wait_deadline` limits waits for resources that other transactions hold.
     """
 
     participant: str
@@ -64,40 +64,40 @@ class Terms(msgspec.Struct, frozen=True):
     loop: asyncio.AbstractEventLoop
     token: Admission | None = None
     handed_out: HandedOut | None = None
-    """Remembers what an asynchronous user is to await."""
+    """Tracks the awaitables returned to an asynchronous user, to detect a missing `await`."""
 
     @property
     def seconds_left(self) -> float:
         return self.deadline - self.loop.time()
 
-    def say(self, what: str, message: str, **fields: Any) -> None:
-        """Log a record about the branch, from any thread; `fields` also fill in the message."""
-        log_branch(logger, logging.DEBUG, self.participant, self.xid, what, message, **fields)
+    def say(self, event: str, message: str, **fields: Any) -> None:
+        """Log a debug event about the branch; `fields` also fill in the message. Thread-safe."""
+        log_branch(logger, logging.DEBUG, self.participant, self.xid, event, message, **fields)
 
 
 class Leased(BaseConnection[Row]):
-    """The part of a lease that is the same with `await` and without; see `Lease`."""
+    """State and checks shared by the synchronous and asynchronous managed connections."""
 
     lock: Any
-    """psycopg's own, which lets statements of one connection take turns."""
+    """psycopg's lock, which serializes the connection's statements."""
 
     def __init__(self, session: ServerConnection, terms: Terms) -> None:
         super().__init__(session.pgconn)
         self._session = session
         self._lease_adapters: AdaptersMap | None = None
-        # Autocommit stays off, so that statements after a COMMIT sent as text are rolled back too.
+        # Autocommit stays off, so that statements after a raw COMMIT are rolled back too.
         copy_factories(session.raw, self)
         session.statement_cache.lend(session.raw, self)
         self.terms = terms
         self.failure = ""
-        """The last error of a statement, for whoever has to say why the branch cannot commit."""
+        """The last statement error, used to explain a no vote."""
         self.failure_is_retryable = False
         self.condemned = ""
-        """Why the branch must not commit although the server would; see `condemn`."""
+        """Why the branch must not commit even if the server would allow it; empty otherwise."""
         self.has_set = False
-        """It may not be in the mode any more in which it began."""
+        """True if a SET may have changed the transaction's modes."""
         self.has_written = False
-        """It certainly has a transaction number; False says nothing."""
+        """True if the branch is known to have an xid. False proves nothing."""
         self._latest: weakref.ref[Any] | None = None
         self._process = fork.number
         self._guard = threading.Lock()
@@ -108,7 +108,7 @@ class Leased(BaseConnection[Row]):
 
     @property
     def adapters(self) -> AdaptersMap:
-        """A copy of the session's adapters, so that registrations end with the lease."""
+        """A copy of the session's adapters, so that registrations end with the transaction."""
         if self._lease_adapters is None:
             session = self._session
             template = session.raw.adapters if session.is_customized else psycopg.adapters
@@ -117,12 +117,12 @@ class Leased(BaseConnection[Row]):
 
     @property
     def prepare_threshold(self) -> int | None:
-        """As in psycopg, but always None if the lease cannot use the session's statement cache."""
+        """As in psycopg, but always None if the session's statement cache cannot be used."""
         return super().prepare_threshold
 
     @prepare_threshold.setter
     def prepare_threshold(self, value: int | None) -> None:
-        # With a cache of its own, a lease would reuse the statement names of earlier leases.
+        # A private cache would reuse the statement names of earlier transactions.
         inherited: Any = BaseConnection.prepare_threshold
         inherited.fset(self, value if self.can_prepare else None)
 
@@ -133,12 +133,12 @@ class Leased(BaseConnection[Row]):
 
     @property
     def statement(self) -> str:
-        """The text that runs just now, without its values; empty if there is none."""
+        """The text of the running statement, without its values; empty if there is none."""
         return self._running.text if self._waiting else ""
 
     @property
     def is_busy(self) -> bool:
-        """A statement, a COPY, a stream or a pipeline has not come to its end."""
+        """True while a statement, COPY, stream or pipeline is in progress."""
         return (
             self._waiting > 0
             or self.lock.locked()
@@ -152,7 +152,7 @@ class Leased(BaseConnection[Row]):
 
     @property
     def is_usable(self) -> bool:
-        """Whether a statement would be let through just now."""
+        """True if a statement would be accepted now."""
         terms = self.terms
         return (
             not self._over
@@ -166,12 +166,12 @@ class Leased(BaseConnection[Row]):
         """True once the transaction is over, though the session may serve others."""
         return bool(self._over) or super().closed
 
-    def condemn(self, why: str) -> None:
-        """Have the branch vote no, whatever the server would do; the first reason stands."""
-        self.condemned = self.condemned or why
+    def condemn(self, reason: str) -> None:
+        """Make the branch vote no. Only the first reason is kept."""
+        self.condemned = self.condemned or reason
 
     def _watch(self, cursor: Any) -> Any:
-        """Its answers are what tells whether the branch has written."""
+        """Remember the cursor, whose command tags show whether the branch has written."""
         self._latest = weakref.ref(cursor)
         return cursor
 
@@ -179,67 +179,68 @@ class Leased(BaseConnection[Row]):
         cursor = None if self.has_written or self._latest is None else self._latest()
         if cursor is not None and (tag := cursor.statusmessage):
             self.has_written = has_written(tag)
-            self.has_set |= tag == "SET"  # which is refused after the first query
+            self.has_set |= tag == "SET"  # SET TRANSACTION must precede the first query
 
-    def end(self, why: str) -> bool:
-        """From now on every use is refused; the session itself is not touched.
+    def end(self, reason: str) -> bool:
+        """Reject all further use, without touching the server session.
 
-        True if it was at rest: nothing runs on it, nothing can begin, and it is still connected.
+        Returns:
+            True if the session was idle and is still connected.
         """
         with self._guard:
-            at_rest = not self.is_busy and not self.is_lost
+            was_idle = not self.is_busy and not self.is_lost
             if not self._over:
-                self._over = why
+                self._over = reason
                 self._ended()
-        return at_rest
+        return was_idle
 
-    def lose(self, why: str) -> None:
-        """End the lease and its session, whatever is running on it, without waiting.
+    def lose(self, reason: str) -> None:
+        """Invalidate the connection and close its session without waiting.
 
-        Who waits for an answer is woken and gets `TransactionError`; the running statement is
-        cancelled on the server behind our back, since nobody can wait for that here.
+        A caller that is waiting for a response wakes with `TransactionError`. The running statement
+        is cancelled on the server in the background.
         """
         with self._guard:
             if self._lost:
                 return
-            self._over = why
+            self._over = reason
             self._lost = True
             request = _cancel_request(self)
             if self._waiting:
-                # libpq's object must live until the waiter has let go of it, also when its
-                # connection has broken by itself; the end of the stream wakes him at once.
+                # The libpq object must outlive the waiter's use of it, even if the connection is
+                # already broken. Shutting down the socket wakes the waiter.
                 self._session.closes_itself = True
                 with suppress(OSError, psycopg.OperationalError):
                     self._shut_down()
             else:
                 self._session.finish()
             self._ended()
-        self.terms.say("connection-lost", "the connection to %s is closed: %s", reason=why)
+        self.terms.say("connection-lost", "the connection to %s is closed: %s", reason=reason)
         if request is not None:
             _send_in_background(request, self.terms)
 
     def __del__(self, *_: object) -> None:
-        """The session outlives its leases: there is nothing to close and nothing to warn of."""
+        """Do nothing: the session outlives this object, so psycopg must not warn about it."""
 
     def cancel(self) -> None:
-        """Cancel the running statement; on a dead lease it would hit somebody else's."""
+        """Cancel the running statement, unless the session may now be another transaction's."""
         self._refuse_if_over()
         super().cancel()
 
     def _shut_down(self) -> None:
-        """End the stream to the server without closing the descriptor that a waiter uses."""
+        """Shut down the socket without closing the descriptor that a waiter is polling."""
         with socket.socket(fileno=os.dup(self.pgconn.socket)) as stream:
             stream.shutdown(socket.SHUT_RDWR)
 
     def _ended(self) -> None:
-        """The session will be somebody else's: nothing of its notices is for this lease."""
+        """Remove this connection's handlers, because the session will be reused."""
         self.pgconn.notice_handler = None
         self.pgconn.notify_handler = None
 
-    # Around each exchange.
+    # Hooks around each exchange.
 
     def _enter(self, gen: PQGen[Any]) -> None:
-        """An exchange begins, or is refused. Followed by `_leave` unless it raises."""
+        """Start an exchange or raise. If this returns, `_end_exchange` must follow."""
         cursor, query, parameters, is_copy = psycopg_compat.describe_exchange(gen)
         with self._guard:
             usable = self.is_usable
@@ -247,8 +248,8 @@ class Leased(BaseConnection[Row]):
                 if query is not None:
                     self._session.statement_cache.record(query, parameters)
                 in_pipeline = self.pgconn.pipeline_status != PipelineStatus.OFF
-                shown = "COPY" if is_copy and parameters else query
-                self._running.record(cursor, shown, in_pipeline=in_pipeline)
+                display_text = "COPY" if is_copy and parameters else query
+                self._running.record(cursor, display_text, in_pipeline=in_pipeline)
                 self._waiting += 1
         if not usable:
             gen.close()
@@ -265,11 +266,11 @@ class Leased(BaseConnection[Row]):
                 self._session.finish()
 
     def _failed(self, error: psycopg.Error) -> None:
-        """Note what a statement raised. Raises the refusal if the lease was ended meanwhile."""
+        """Record a statement's error; raise `TransactionError` if the connection was ended."""
         if self._over:
             raise self._refusal() from error
         if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
-            return  # it only says that there was an error before
+            return  # it only refers to the earlier error
         self.terms.say("statement-failed", "a statement on %s failed: %s", error=kind_of(error))
         self._session.statement_cache.forget_texts()
         if is_outdated(error):
@@ -292,7 +293,7 @@ class Leased(BaseConnection[Row]):
             self.lose(LATE)
         if self._over:
             raise self._refusal()
-        # The connection broke: psycopg's own words tell the user more than ours.
+        # The connection broke: raise the error type that psycopg would.
         self.failure = self.failure or "the connection was lost"
         self.failure_is_retryable = True
         raise psycopg.OperationalError(f"the connection to {self.terms.participant} is lost")
@@ -305,7 +306,7 @@ class Leased(BaseConnection[Row]):
 
 
 def may_pass(error: psycopg.Error) -> bool:
-    """Whether the same may succeed later: the connection was lost, or the server is busy."""
+    """Return True if a retry may succeed: the connection was lost or the error is retryable."""
     lost = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
     return lost or is_outdated(error) or is_retryable(error.sqlstate or "")
 
@@ -313,27 +314,27 @@ def may_pass(error: psycopg.Error) -> bool:
 INSTEAD = {
     "commit": "returning from the transactional function commits",
     "rollback": "raise an exception, or use `with connection.transaction()` for a savepoint",
-    "close": "it is given back when the transaction ends",
+    "close": "it is released when the transaction ends",
     "set_autocommit": "use a connection of your own for work outside the transaction",
     "tpc_begin": "this transaction does its two-phase commit by itself",
     "tpc_prepare": "this transaction does its two-phase commit by itself",
     "tpc_commit": "this transaction does its two-phase commit by itself",
     "tpc_rollback": "this transaction does its two-phase commit by itself",
 }
-"""The verbs that a connection in a global transaction refuses, and what to do instead."""
+"""Methods that a connection in a global transaction rejects, and what to do instead."""
 
 
-def refuse(verb: str, *_: object, **__: object) -> NoReturn:
-    """Raise `TransactionError` for a verb that would end the transaction or the session."""
-    raise TransactionError(refusal(verb))
+def refuse(method: str, *_: object, **__: object) -> NoReturn:
+    """Raise `TransactionError` for a method that would end the transaction or the session."""
+    raise TransactionError(refusal(method))
 
 
-def refusal(verb: str) -> str:
-    return f"{verb}() on a connection of a global transaction is not possible: {INSTEAD[verb]}"
+def refusal(method: str) -> str:
+    return f"{method}() on a connection of a global transaction is not possible: {INSTEAD[method]}"
 
 
 def refuse_autocommit(value: bool) -> None:
-    """What SQLAlchemy sets with each isolation level; raises `TransactionError` for AUTOCOMMIT."""
+    """Reject enabling autocommit. SQLAlchemy calls the setter with each isolation level."""
     if value:
         raise TransactionError(
             "isolation level AUTOCOMMIT is not possible in a global transaction: use an engine of "
@@ -341,21 +342,21 @@ def refuse_autocommit(value: bool) -> None:
         )
 
 
-def _cancel_request(lease: Leased[Any]) -> PGcancelConn | None:
-    """What asks the server to stop the running statement; None if none runs or none can."""
-    if lease.pgconn.transaction_status != TransactionStatus.ACTIVE:
+def _cancel_request(managed: Leased[Any]) -> PGcancelConn | None:
+    """Start a cancel request; return None if no statement is running or the request fails."""
+    if managed.pgconn.transaction_status != TransactionStatus.ACTIVE:
         return None
     try:
-        request = lease.pgconn.cancel_conn()
+        request = managed.pgconn.cancel_conn()
         request.start()
     except (psycopg.Error, AttributeError) as error:
-        lease.terms.say("not-cancelled", NOT_CANCELLED, error=str(error))
+        managed.terms.say("not-cancelled", NOT_CANCELLED, error=str(error))
         return None
     return request
 
 
 def _send_in_background(request: PGcancelConn, terms: Terms) -> None:
-    """Send it on the loop, for a few seconds at most; from any thread."""
+    """Complete a cancel request on the event loop, within `CANCEL_TIMEOUT`. Thread-safe."""
     loop = terms.loop
 
     async def send() -> None:
@@ -374,5 +375,5 @@ def _send_in_background(request: PGcancelConn, terms: Terms) -> None:
         if asyncio.get_running_loop() is loop:
             begin()
             return
-    with suppress(RuntimeError):  # the loop is closed: nobody is left who could send it
+    with suppress(RuntimeError):  # the loop is closed, so it cannot be sent
         loop.call_soon_threadsafe(begin)

@@ -1,10 +1,12 @@
-"""Whether a server still has what it has once promised, or was replaced by an older copy of itself.
+"""Detect that a server was replaced by an older copy of itself.
 
-A backup or a snapshot of a disk that is started without recovery has the system identifier and the
-timeline of the original, and gives out the same transaction numbers again: that one of them has
-committed says nothing of the transaction that had it before. But whatever a server has prepared
-durably lies below the first number that it gives out after its next start. So of each of its lives,
-from one start to the next, that first number is kept, and of the last one the highest it promised.
+A backup or disk snapshot that is started without archive recovery keeps the system identifier and
+timeline of the original and assigns the same xids again. A committed xid there says nothing about
+the transaction that had it before.
+
+However, every durably prepared xid is lower than the first xid that the server assigns after its
+next start. So that first xid is recorded for each incarnation (one run of the server), along with
+the highest prepared xid of the latest incarnation.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ SEEN_MOST = 8
 
 
 class Life(msgspec.Struct, frozen=True, array_like=True):
-    """`first` is the lowest number that is known to have been next in it."""
+    """One run of a server. `first_xid` is the lowest value seen for its next xid."""
 
     life: int
     timeline: int
@@ -26,7 +28,13 @@ class Life(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Past(msgspec.Struct, frozen=True):
-    """What the decision log keeps, as JSON; `promised` is of the last life."""
+    """The history stored in the decision log, as JSON; the field names must not change.
+
+    Attributes:
+        system: The server's system identifier.
+        lives: Its incarnations, oldest first.
+        promised: The highest xid known to be durable in the latest incarnation.
+    """
 
     system: int = 0
     lives: tuple[Life, ...] = ()
@@ -34,29 +42,29 @@ class Past(msgspec.Struct, frozen=True):
 
 
 class Lives:
-    """What this process knows of the lives of a server."""
+    """The incarnations of one server that this process knows."""
 
     def __init__(self) -> None:
         self._known: dict[int, Life] = {}
         self._seen_from_start: set[int] = set()
-        """The lives whose `first` is exact: it was read before any later checkpoint."""
+        """Incarnations whose `first_xid` is exact: it was read before any later checkpoint."""
         self._latest: Greeting | None = None
         self.present = 0
-        """The life in which the server was seen last; 0 where it does not tell."""
+        """The incarnation last seen; 0 if the server does not reveal it."""
         self._promised: dict[int, int] = {}
-        """The highest number that was promised, by the last lives that were seen, in order."""
+        """The highest durable xid of each recently seen incarnation, oldest first."""
 
-    def saw(self, greeting: Greeting) -> None:
-        """Checkpoints only raise the next number: the lowest one is the nearest to the start."""
-        self.present = greeting.life
-        if not greeting.life or not greeting.next_number:
+    def saw(self, server_info: Greeting) -> None:
+        """Record a server's state. The lowest next xid seen is the closest to its start."""
+        self.present = server_info.life
+        if not server_info.life or not server_info.next_number:
             return
-        self._latest = greeting
-        if greeting.is_startup_checkpoint:
-            self._seen_from_start.add(greeting.life)
-        self._learn(Life(greeting.life, greeting.timeline, greeting.next_number))
-        promised = self._promised.setdefault(greeting.life, -1)
-        self._promised[greeting.life] = max(promised, greeting.next_number - 1)
+        self._latest = server_info
+        if server_info.is_startup_checkpoint:
+            self._seen_from_start.add(server_info.life)
+        self._learn(Life(server_info.life, server_info.timeline, server_info.next_number))
+        highest = self._promised.setdefault(server_info.life, -1)
+        self._promised[server_info.life] = max(highest, server_info.next_number - 1)
         if len(self._promised) > SEEN_MOST:
             del self._promised[next(iter(self._promised))]
 
@@ -66,67 +74,75 @@ class Lives:
         return 0 if self._latest is None else self._latest.timeline
 
     def promised(self, token: BranchToken) -> None:
-        """A branch with this token was prepared durably."""
+        """Record that the branch with this token was durably prepared."""
         if token.xid8 > self._promised.get(token.life, token.xid8):
             self._promised[token.life] = token.xid8
 
-    def has_lost(self, token: BranchToken, greeting: Greeting) -> bool:
-        """Whether the server that said this never had the transaction of the token.
+    def has_lost(self, token: BranchToken, server_info: Greeting) -> bool:
+        """Return True if the given server provably never had the token's transaction.
 
-        False where nobody can tell. It was prepared, or is not committed: what was still under way
-        when a server was killed may be lost with its number as well.
+        That transaction was either prepared or never committed: one in progress when the server was
+        killed can also be lost together with its xid.
         """
-        life = self._known.get(greeting.life)
-        if life is None or token.life in (0, greeting.life) or token.timeline != life.timeline:
+        incarnation = self._known.get(server_info.life)
+        if (
+            incarnation is None
+            or token.life in (0, server_info.life)
+            or token.timeline != incarnation.timeline
+        ):
             return False
-        return token.xid8 >= life.first
+        return token.xid8 >= incarnation.first
 
-    def may_have_lost(self, token: BranchToken, greeting: Greeting) -> bool:
+    def may_have_lost(self, token: BranchToken, server_info: Greeting) -> bool:
         """Return True if a checkpoint hides whether a restarted server ever had the token's xid."""
-        restarted = greeting.life in self._known and token.life not in (0, greeting.life)
-        return restarted and greeting.life not in self._seen_from_start
+        restarted = server_info.life in self._known and token.life not in (0, server_info.life)
+        return restarted and server_info.life not in self._seen_from_start
 
     def lost(self, token: BranchToken) -> bool:
-        """The same by what the server has said last."""
+        """Apply `has_lost` to the server as it was last seen."""
         return self._latest is not None and self.has_lost(token, self._latest)
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """Bring together what this process and the log know, for the log to keep.
+        """Merge the stored history with this process's observations.
 
-        Also whether the server is now found behind what it has promised, which is told once.
+        Returns:
+            The history to store, and True if the server is behind its recorded state. Each restore
+            is reported once.
         """
-        now = self._latest
-        if now is None:
+        latest_info = self._latest
+        if latest_info is None:
             return known, False
-        past = _read(known)
-        if past.system != now.system_identifier:
-            past = Past(now.system_identifier)
-        for each in past.lives:
-            self._learn(each)
-        lives, promised, is_behind = [each.life for each in past.lives], past.promised, False
+        history = _read(known)
+        if history.system != latest_info.system_identifier:
+            history = Past(latest_info.system_identifier)
+        for entry in history.lives:
+            self._learn(entry)
+        ids, highest, is_behind = [entry.life for entry in history.lives], history.promised, False
         seen = list(self._promised.items())
-        # Others may have missed a short life: what came before one that the log knows is not new.
-        latest = max((at for at, (life, _) in enumerate(seen) if life in lives), default=0)
-        for life, number in seen[latest:]:
-            if life not in lives:
-                if lives and self._known[lives[-1]].timeline == self._known[life].timeline:
-                    is_behind |= promised >= self._known[life].first
-                lives.append(life)
-                promised = number
-            elif life == lives[-1]:
-                promised = max(promised, number)
-        kept = tuple(self._known[each] for each in lives[-LIVES_MOST:])
-        found = Past(past.system, kept, promised)
-        return msgspec.json.encode(found).decode(), is_behind
+        # Other processes may have missed a short incarnation; skip those before a stored one.
+        latest = max(
+            (index for index, (incarnation, _) in enumerate(seen) if incarnation in ids), default=0
+        )
+        for incarnation, xid in seen[latest:]:
+            if incarnation not in ids:
+                if ids and self._known[ids[-1]].timeline == self._known[incarnation].timeline:
+                    is_behind |= highest >= self._known[incarnation].first
+                ids.append(incarnation)
+                highest = xid
+            elif incarnation == ids[-1]:
+                highest = max(highest, xid)
+        retained = tuple(self._known[entry] for entry in ids[-LIVES_MOST:])
+        merged = Past(history.system, retained, highest)
+        return msgspec.json.encode(merged).decode(), is_behind
 
-    def _learn(self, life: Life) -> None:
-        known = self._known.get(life.life)
-        if known is None or life.first < known.first:
-            self._known[life.life] = life
+    def _learn(self, incarnation: Life) -> None:
+        known = self._known.get(incarnation.life)
+        if known is None or incarnation.first < known.first:
+            self._known[incarnation.life] = incarnation
 
 
 def _read(known: str) -> Past:
-    """What cannot be read is as good as nothing: it is written anew."""
+    """Decode a stored history. An unreadable one counts as empty and is rewritten."""
     try:
         return msgspec.json.decode(known or "{}", type=Past)
     except msgspec.MsgspecError:

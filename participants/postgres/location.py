@@ -1,4 +1,4 @@
-"""Where a database is: a checked connection string that never shows its password."""
+"""A validated connection string that never displays its password."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 
-# A peer that vanished without a word is noticed after about half a minute, instead of libpq's
-# two hours; whatever the connection string says itself stands.
+# Detect a dead peer after about 30 seconds instead of libpq's two hours. Values in the connection
+# string take precedence.
 _DEFAULTS: dict[str, Any] = {
     "connect_timeout": 10,
     "keepalives": 1,
@@ -29,7 +29,7 @@ _DEFAULTS: dict[str, Any] = {
 
 
 class Location:
-    """`conninfo` is for libpq; `str()` is host:port/database, for people."""
+    """A validated connection string. `conninfo` is for libpq; `str()` is host:port/database."""
 
     def __init__(self, name: str, url: str) -> None:
         example = "postgresql://app@db1.example:5432/accounts"
@@ -47,19 +47,21 @@ class Location:
                 "for @, %2F for /, %3A for : and %3F for ?"
             )
         try:
-            given = conninfo_to_dict(url)
-            self.conninfo = make_conninfo("", **{**_DEFAULTS, **given})
+            options = conninfo_to_dict(url)
+            self.conninfo = make_conninfo("", **{**_DEFAULTS, **options})
         except psycopg.Error as error:
-            # The whole message may quote the string, and so its password.
-            what = str(error).partition(":")[0].partition('"')[0].strip()
+            # The full message may quote the string, including its password.
+            problem = str(error).partition(":")[0].partition('"')[0].strip()
             raise ConfigurationError(
-                f"participant {name!r}: the connection string is malformed ({what}); expected "
+                f"participant {name!r}: the connection string is malformed ({problem}); expected "
                 f"something like {example}"
             ) from None
-        self._password = str(given.get("password") or "")
-        self._host = str(given.get("host") or given.get("hostaddr") or os.environ.get("PGHOST", ""))
-        self._port = str(given.get("port") or os.environ.get("PGPORT", "5432"))
-        self._database = str(given.get("dbname") or os.environ.get("PGDATABASE", ""))
+        self._password = str(options.get("password") or "")
+        self._host = str(
+            options.get("host") or options.get("hostaddr") or os.environ.get("PGHOST", "")
+        )
+        self._port = str(options.get("port") or os.environ.get("PGPORT", "5432"))
+        self._database = str(options.get("dbname") or os.environ.get("PGDATABASE", ""))
 
     @property
     def address(self) -> tuple[str, str]:
@@ -68,14 +70,14 @@ class Location:
 
     @classmethod
     def of_parameters(cls, name: str, parameters: Mapping[str, object]) -> Location:
-        """The location that parameters of a connection name; what libpq lacks is left out."""
+        """Create a DSN from connection parameters, ignoring those that libpq does not know."""
         known = {option.keyword.decode() for option in Conninfo.get_defaults()}
-        given: dict[str, Any] = {"application_name": _DEFAULTS["application_name"]}
-        given |= {key: value for key, value in parameters.items() if key in known}
-        return cls(name, make_conninfo("", **given))
+        options: dict[str, Any] = {"application_name": _DEFAULTS["application_name"]}
+        options |= {key: value for key, value in parameters.items() if key in known}
+        return cls(name, make_conninfo("", **options))
 
     def for_people(self, message: str) -> str:
-        """The message in one line, and without the password should it be quoted there."""
+        """Return the message on one line, with the password masked."""
         line = one_line(message)
         return line.replace(self._password, "***") if self._password else line
 
@@ -83,16 +85,16 @@ class Location:
         hosts = self._host.split(",")
         ports = self._port.split(",")
         ports += [ports[-1]] * (len(hosts) - len(ports))
-        shown = ",".join(
+        addresses = ",".join(
             f"{host or 'local'}:{port}" for host, port in zip(hosts, ports, strict=False)
         )
-        return f"{shown}/{self._database}" if self._database else shown
+        return f"{addresses}/{self._database}" if self._database else addresses
 
     def __repr__(self) -> str:
         return f"<Location {self}>"
 
 
 def _has_stray_sign(rest: str) -> bool:
-    """Part of a password would be taken for the host or the database, and shown."""
+    """Return True if part of a password would be parsed, and shown, as the host or database."""
     authority, _, database = rest.partition("?")[0].partition("/")
     return authority.count("@") > 1 or "@" in database

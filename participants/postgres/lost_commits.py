@@ -1,7 +1,7 @@
-"""What became of a branch whose COMMIT was the decision, when its answer was lost.
+"""Determine the outcome of a one-phase COMMIT whose response was lost.
 
-A transaction number tells it, if the branch had one. A notification takes one at the commit, and
-what was done through foreign tables is committed in other databases before that.
+The status of the branch's xid decides, if it had one. Two effects need care: a notification is
+assigned an xid only at commit, and foreign servers commit before the local one.
 """
 
 from __future__ import annotations
@@ -16,38 +16,46 @@ from syncpoint.participants.postgres.statements import Examination, Greeting, Vo
 
 
 async def learn_commit(
-    finisher: Finisher, xid: Xid, found: Examination, session: Greeting, lost: str, *, pooled: bool
+    completer: Finisher,
+    xid: Xid,
+    state: Examination,
+    session: Greeting,
+    loss_message: str,
+    *,
+    pooled: bool,
 ) -> tuple[Verdict, str, bool]:
-    """What `OnePhase` answers; `lost` says what was lost, and `pooled` whether behind a pooler.
+    """Return the result of `commit_one_phase`, retrying until the server responds.
 
-    Asks until the server answers. Raises `DatabaseUnavailable` if nobody can tell what has taken
-    effect.
+    `loss_message` begins each error message, and `pooled` is True behind a pooler.
+
+    Raises:
+        DatabaseUnavailable: The outcome cannot be determined.
     """
-    token = VolatileXid.of(found.xid8 or 0, session)
+    token = VolatileXid.of(state.xid8 or 0, session)
     if token.xid8:
-        fate = await _fate(finisher, token, xid)
-        if fate is Fate.COMMITTED:
+        status = await _fate(completer, token, xid)
+        if status is Fate.COMMITTED:
             return Verdict.COMMIT, "", False
-        if fate is Fate.UNPROVEN:
+        if status is Fate.UNPROVEN:
             raise DatabaseUnavailable(
-                f"{lost}, and the server may have crashed or been replaced since, so xid "
+                f"{loss_message}, and the server may have crashed or been replaced since, so xid "
                 f"{token.xid8} may now belong to another transaction"
             )
-        if fate is not Fate.ABORTED:
+        if status is not Fate.ABORTED:
             raise DatabaseUnavailable(
-                f"{lost}, and the server no longer knows how transaction {token.xid8} ended"
+                f"{loss_message}, and the server no longer knows how transaction {token.xid8} ended"
             )
-    if found.foreign_servers:
-        raise DatabaseUnavailable(f"{lost}, and {votes.ELSEWHERE}")
+    if state.foreign_servers:
+        raise DatabaseUnavailable(f"{loss_message}, and {votes.ELSEWHERE}")
     if token.xid8:
-        return Verdict.ABORT, f"{lost} and rolled back", True
-    # A pooler's session goes on with what it was told to do, and then serves others.
-    if pooled or not await _is_without_effect(finisher, token, xid, found, session):
-        raise DatabaseUnavailable(f"{lost}, and may have sent a notification")
-    return Verdict.ABORT, f"{lost}; nothing had been written", True
+        return Verdict.ABORT, f"{loss_message} and rolled back", True
+    # A pooler's backend finishes the statement and then serves other clients.
+    if pooled or not await _is_without_effect(completer, token, xid, state, session):
+        raise DatabaseUnavailable(f"{loss_message}, and may have sent a notification")
+    return Verdict.ABORT, f"{loss_message}; nothing had been written", True
 
 
-async def confirm_commit(finisher: Finisher, name: str, xid: Xid, server: Greeting) -> None:
+async def confirm_commit(completer: Finisher, name: str, xid: Xid, server: Greeting) -> None:
     """Wait until the synchronous standbys have a commit whose own wait was cancelled.
 
     Raises:
@@ -58,52 +66,52 @@ async def confirm_commit(finisher: Finisher, name: str, xid: Xid, server: Greeti
     async def ask(connection: ServerConnection) -> bool:
         if not token.is_valid_on(connection.greeting):
             return False
-        await finisher.confirm_replication(connection)
+        await completer.confirm_replication(connection)
         return True
 
-    if not await finisher.insist(token, xid, ask):
+    if not await completer.insist(token, xid, ask):
         raise DatabaseUnavailable(
             f"{name}: {UNCONFIRMED}, and the server may have crashed or been replaced since"
         )
 
 
-async def _fate(finisher: Finisher, token: VolatileXid, xid: Xid) -> Fate:
-    """How the transaction of that number ended.
+async def _fate(completer: Finisher, token: VolatileXid, xid: Xid) -> Fate:
+    """Return the final status of an xid, or UNKNOWN, for example after a promotion.
 
-    The session that ran it may not have noticed that its client is gone, and then never would end:
-    it is told to. UNKNOWN when the server has lost track, after a promotion for instance.
+    A backend that is still in the transaction is terminated: it may never notice that its client is
+    gone.
     """
 
     async def ask(connection: ServerConnection) -> Fate | None:
         if connection.greeting.timeline != token.timeline:
             return Fate.UNKNOWN
-        fate = await finisher.fate(connection, token)
-        if fate is Fate.COMMITTED:
-            await finisher.confirm_replication(connection)
-        if fate is not Fate.IN_PROGRESS:
-            return fate
+        status = await completer.fate(connection, token)
+        if status is Fate.COMMITTED:
+            await completer.confirm_replication(connection)
+        if status is not Fate.IN_PROGRESS:
+            return status
         await connection.ask(statements.terminate_session_of(token.xid8, connection.greeting))
         return None
 
-    return await finisher.insist(token, xid, ask)
+    return await completer.insist(token, xid, ask)
 
 
 async def _is_without_effect(
-    finisher: Finisher, token: VolatileXid, xid: Xid, found: Examination, session: Greeting
+    completer: Finisher, token: VolatileXid, xid: Xid, state: Examination, session: Greeting
 ) -> bool:
-    """Whether the COMMIT has certainly done nothing, once the session is gone that was to do it.
+    """Terminate the backend, then return True if its COMMIT provably had no effect.
 
-    False where a number was given out since, though it may have been to others.
+    Returns False if any transaction with a new xid has completed since, even another client's.
     """
 
     async def ask(connection: ServerConnection) -> bool | None:
         if not token.is_valid_on(connection.greeting):
             return False
-        end = statements.terminate_process(session.process_id, session.process_began_us)
-        reply = await connection.ask(end)
+        terminate = statements.terminate_process(session.process_id, session.process_began_us)
+        reply = await connection.ask(terminate)
         if not reply.succeeded or reply.rows:
             return None
         reply = await connection.ask(statements.NUMBERS_END)
-        return reply.rows == ((str(found.numbers_end),),) if reply.succeeded else None
+        return reply.rows == ((str(state.numbers_end),),) if reply.succeeded else None
 
-    return await finisher.insist(token, xid, ask)
+    return await completer.insist(token, xid, ask)

@@ -1,4 +1,4 @@
-"""The databases of one coordinator that are on one server: they share its slots and connections."""
+"""Group a coordinator's databases by server, since they share its slots and connections."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ from collections.abc import Callable, Sequence
 
 
 class Neighbours:
-    """Those of one database, by the size of its pool, from the first time that it is opened."""
+    """One database's pool size and, once it has been opened, the databases on its server."""
 
     def __init__(self, pool_size: int) -> None:
         self.pool_size = pool_size
         self.all: Sequence[Neighbours] = (self,)
-        """On its server, itself among them."""
+        """The databases on the same server, including this one."""
         self._others: Sequence[Neighbours] = ()
         self._server: Callable[[], object] | None = None
 
     def meet(self, others: Sequence[Neighbours]) -> None:
-        """The other databases of the coordinator, wherever they are."""
+        """Set the coordinator's other databases, on whichever servers they are."""
         self._others = others
 
-    def opened(self, server: Callable[[], object]) -> None:
-        """`server` tells the same for databases of one server, and of no other."""
-        self._server, here = server, server()
-        others = [each for each in self._others if each._server and each._server() == here]
-        found = (self, *others)
-        for each in found:
-            each.all = found
+    def opened(self, server_key: Callable[[], object]) -> None:
+        """Group this database with the opened ones whose `server_key()` is equal."""
+        self._server, key = server_key, server_key()
+        others = [
+            database for database in self._others if database._server and database._server() == key
+        ]
+        group = (self, *others)
+        for database in group:
+            database.all = group

@@ -1,7 +1,7 @@
-"""What `syncpoint check` reads of a PostgreSQL server.
+"""Read a snapshot of a PostgreSQL server's configuration for `syncpoint check`.
 
-One session reads, in one read-only transaction; a second one is opened only where a pooler sits
-between, to see whether it shares sessions.
+It is read in one read-only transaction. More sessions are opened only behind a pooler, to test
+whether it shares backends and how many it provides.
 """
 
 from __future__ import annotations
@@ -40,14 +40,15 @@ FUNCTIONS = (
     "pg_control_checkpoint",
     "pg_stat_get_bgwriter_stat_reset_time",
 )
-"""What the statements of the protocol call."""
+"""The functions that protocol statements call."""
 FOR_OLDER_COPIES = frozenset(FUNCTIONS[-3:])
-"""Without these it works, and does not notice that a server was replaced by an older copy.
-Without the last, a one-phase COMMIT whose response is lost is never reported as committed."""
+"""Optional, but without them a restore from an older copy goes unnoticed. Without the last, a
+one-phase COMMIT whose response is lost is never reported as committed.
+"""
 
 CONNECTING_SECONDS = 1.0
 SILENCE_SECONDS = room.SILENCE_SECONDS / 2
-"""Meanwhile all connections of the pooler are taken, and no process is to notice that."""
+"""The probe occupies the whole pooler, so it must end before other processes notice."""
 
 _SETTINGS = (
     "default_transaction_read_only",
@@ -96,7 +97,7 @@ FROM pg_prepared_xacts ORDER BY prepared
 
 
 class Value(msgspec.Struct, frozen=True):
-    """A setting as new sessions of this role have it here, and where it comes from."""
+    """A setting's value for new sessions of this role, and its source."""
 
     name: str
     setting: str
@@ -104,9 +105,12 @@ class Value(msgspec.Struct, frozen=True):
 
 
 class Prepared(msgspec.Struct, frozen=True):
-    """A prepared branch of anybody in the whole cluster; `age` in seconds by the server's clock.
+    """A row of `pg_prepared_xacts`, from any database or client.
 
-    `owner` is None for a role that was dropped since.
+    Attributes:
+        owner: The role that prepared it, or None if that role was dropped.
+        here: It belongs to the current database.
+        age: Seconds since it was prepared, by the server's clock.
     """
 
     gid: str
@@ -116,9 +120,16 @@ class Prepared(msgspec.Struct, frozen=True):
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
-    """What was read. `ahead` and `unsure` in seconds: the server's clock against ours, and how
-    exactly that is known. `shared` tells that a pooler gave one session to two clients, and
-    `lent_at_once` how many it gives at a time; `prepared` is None where it may not be seen."""
+    """A server's configuration and state. The fields are filled by name from query results.
+
+    Attributes:
+        forbidden: Required functions that the role may not execute.
+        ahead: Seconds by which the server's clock is ahead of this machine's.
+        unsure: The uncertainty of `ahead`, in seconds.
+        shared: A pooler gave one backend to two clients.
+        lent_at_once: The number of backends that the pooler provides concurrently.
+        prepared: The prepared transactions, or None if the role may not list them.
+    """
 
     version: int
     role: str
@@ -142,63 +153,63 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     prepared: Sequence[Prepared] | None = None
 
     def number(self, setting: str) -> int:
-        """A setting's value in its unit, milliseconds for times; 0 for one that is not there."""
+        """Return a setting in its base unit (milliseconds for times), or 0 if it is absent."""
         return int(self.values[setting].setting) if setting in self.values else 0
 
     def text(self, setting: str) -> str:
         return self.values[setting].setting if setting in self.values else ""
 
 
-async def read(source: Source, most: int) -> Server:
-    """Ask for all of it. Raises what `Source.dial` raises, and `Unanswered`.
+async def read(factory: Source, maximum: int) -> Server:
+    """Read the snapshot. Behind a pooler, briefly occupy up to `maximum` connections.
 
-    A pooler is asked for `most` connections, which it lends for a moment.
+    Raises `QueryFailed`, and the errors of `ConnectionFactory.connect_raw`.
     """
-    async with onlooker(source) as looking:
-        (who,) = await looking.ask(_WHO, dict[str, Any])
-        found: dict[str, Any] = {**who, "version": looking.version}
-        values = await looking.ask(_VALUES, Value)
-        found["values"] = {each.name: each for each in values}
-        if "pg_stat_get_activity" not in who["forbidden"]:
-            (others,) = await looking.ask(_OTHERS, dict[str, Any])
-            found |= others
-        if who["sees_prepared"] and "pg_prepared_xact" not in who["forbidden"]:
-            found["prepared"] = await looking.ask(_PREPARED, Prepared)
+    async with onlooker(factory) as reader:
+        (identity,) = await reader.ask(_WHO, dict[str, Any])
+        fields: dict[str, Any] = {**identity, "version": reader.version}
+        values = await reader.ask(_VALUES, Value)
+        fields["values"] = {value.name: value for value in values}
+        if "pg_stat_get_activity" not in identity["forbidden"]:
+            (others,) = await reader.ask(_OTHERS, dict[str, Any])
+            fields |= others
+        if identity["sees_prepared"] and "pg_prepared_xact" not in identity["forbidden"]:
+            fields["prepared"] = await reader.ask(_PREPARED, Prepared)
         before = time.time()
-        (clock,) = await looking.ask(_CLOCK, dict[str, float])
+        (clock,) = await reader.ask(_CLOCK, dict[str, float])
         after = time.time()
-        found["ahead"] = clock["now"] - (before + after) / 2
-        found["unsure"] = (after - before) / 2
-        # A pooler makes up the process id that it tells its clients.
-        if who["process_id"] != looking.process_id:
-            await looking.end()
-            found["has_pooler"] = True
-            found["shared"] = await _is_shared(source, who["process_id"])
-    if "has_pooler" in found:
-        found["lent_at_once"] = await _lent_at_once(source, most)
-    return Server(**found)
+        fields["ahead"] = clock["now"] - (before + after) / 2
+        fields["unsure"] = (after - before) / 2
+        # A pooler reports a made-up process id to its clients.
+        if identity["process_id"] != reader.process_id:
+            await reader.end()
+            fields["has_pooler"] = True
+            fields["shared"] = await _is_shared(factory, identity["process_id"])
+    if "has_pooler" in fields:
+        fields["lent_at_once"] = await _lent_at_once(factory, maximum)
+    return Server(**fields)
 
 
-async def _is_shared(source: Source, process_id: int) -> bool:
-    """Whether a second client is given the session that an idle, connected first one had."""
-    async with onlooker(source) as second:
-        found = await second.ask("SELECT pg_backend_pid() AS process_id", dict[str, int])
-    return found == [{"process_id": process_id}]
+async def _is_shared(factory: Source, process_id: int) -> bool:
+    """Return True if a second client gets the backend of an idle, connected first client."""
+    async with onlooker(factory) as second:
+        rows = await second.ask("SELECT pg_backend_pid() AS process_id", dict[str, int])
+    return rows == [{"process_id": process_id}]
 
 
-async def _lent_at_once(source: Source, most: int) -> int:
-    """How many transactions a pooler has connections for, up to `most`.
+async def _lent_at_once(factory: Source, maximum: int) -> int:
+    """Count the concurrent transactions that a pooler allows, up to `maximum`.
 
-    They begin one after the other, until one hears nothing for a moment.
+    Transactions are begun one at a time until one gets no prompt response.
     """
-    with ExitStack() as lent:
-        for count in range(most):
+    with ExitStack() as stack:
+        for count in range(maximum):
             try:
                 async with asyncio.timeout(CONNECTING_SECONDS):
-                    looking = Onlooker(await source.dial())
-                lent.callback(looking.close)
+                    reader = Onlooker(await factory.dial())
+                stack.callback(reader.close)
                 async with asyncio.timeout(SILENCE_SECONDS):
-                    await looking.begin()
+                    await reader.begin()
             except (TimeoutError, psycopg.OperationalError, DatabaseUnavailable):
                 return count
-    return most
+    return maximum

@@ -1,7 +1,7 @@
-"""A session that only looks, for `check` and `show`: made as the participant makes its own.
+"""A read-only session for `check` and `show`, connected as the participant connects.
 
-Each answer is one text in JSON. So it does not matter which types a user's set-up has registered,
-nor that names made in a database of another encoding are no text here.
+Each result is fetched as one JSON text. That makes it independent of the adapters that the user has
+registered, and tolerant of names from databases with other encodings.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _T = TypeVar("_T")
 
 
 class Unanswered(DatabaseUnavailable):
-    """The server has refused a question, or was lost."""
+    """The server rejected a diagnostic query, or the connection was lost."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(str(reply))
@@ -29,16 +29,16 @@ class Unanswered(DatabaseUnavailable):
 
 
 class Onlooker:
-    """Asks in a transaction that can change nothing."""
+    """A session that runs queries in a read-only transaction."""
 
     def __init__(self, raw: BaseConnection[object]) -> None:
         self._session = ServerConnection(raw)
         self.version: int = raw.pgconn.server_version
         self.process_id: int = raw.pgconn.backend_pid
-        """As the connection was told; a pooler makes one up."""
-        # From a database without an encoding a server refuses to send what is no UTF-8.
-        has_none = raw.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII"
-        self._encoding = "SQL_ASCII" if has_none else "UTF8"
+        """The process id reported at connection time; a pooler makes one up."""
+        # A SQL_ASCII database refuses to send invalid UTF-8 to a UTF8 client.
+        is_sql_ascii = raw.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII"
+        self._encoding = "SQL_ASCII" if is_sql_ascii else "UTF8"
 
     async def begin(self) -> None:
         modes = "ISOLATION LEVEL READ COMMITTED, READ ONLY"
@@ -47,11 +47,11 @@ class Onlooker:
     async def end(self) -> None:
         await self._send("COMMIT")
 
-    async def ask(self, query: str, kind: type[_T]) -> list[_T]:
-        """The rows of a SELECT, each as an object of this kind. Raises `Unanswered`."""
+    async def ask(self, query: str, row_type: type[_T]) -> list[_T]:
+        """Run a SELECT and convert each row to `row_type`; raise `QueryFailed` on error."""
         reply = await self._send(f"SELECT coalesce(json_agg(found), '[]') FROM ({query}) AS found")
         rows = msgspec.json.decode(reply.rows[0][0] or "[]")
-        return [msgspec.convert(each, kind) for each in rows]
+        return [msgspec.convert(row, row_type) for row in rows]
 
     async def _send(self, statement: str) -> Reply:
         reply = await self._session.ask(statement.encode())
@@ -64,16 +64,16 @@ class Onlooker:
 
 
 @asynccontextmanager
-async def onlooker(source: Source) -> AsyncIterator[Onlooker]:
-    """Raises what `Source.dial` raises."""
-    looking = Onlooker(await source.dial())
+async def onlooker(factory: Source) -> AsyncIterator[Onlooker]:
+    """Yield a session in a read-only transaction. Connection errors propagate."""
+    reader = Onlooker(await factory.dial())
     try:
-        await looking.begin()
-        yield looking
+        await reader.begin()
+        yield reader
     finally:
-        looking.close()
+        reader.close()
 
 
 def array(texts: Iterable[str]) -> str:
-    """As a literal; the texts are names of the server's own, or of branches."""
-    return "ARRAY[" + ", ".join(f"'{each}'" for each in texts) + "]::text[]"
+    """Build a text[] literal without escaping; pass only catalog names or branch ids."""
+    return "ARRAY[" + ", ".join(f"'{text}'" for text in texts) + "]::text[]"

@@ -1,7 +1,7 @@
-"""What a participant has while a coordinator is open: its pools, and what is open in each branch.
+"""The state of an open PostgreSQL participant: its pools and open branches.
 
-Everything here lives on one event loop. Threads of synchronous transactions only read what is
-there already, and have everything else done on the loop.
+All of it belongs to one event loop. Threads of synchronous transactions only read existing state
+and run everything else on the loop.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ WAITS_SECONDS = (1.0, 2.0)
 
 
 class _Entry:
-    """What a running transaction has here; `lock` lets one task open it while others wait."""
+    """A transaction's state in this database. `lock` lets only one task open the branch."""
 
     __slots__ = ("fences", "is_used", "lock", "session", "thread_lock", "work")
 
@@ -69,11 +69,11 @@ class _Entry:
         self.thread_lock = threading.Lock()
         self.work: Work | None = None
         self.session: Any = None
-        """The session of SQLAlchemy over the lease, if one was asked for."""
+        """The SQLAlchemy session on the managed connection, if one was requested."""
         self.fences: set[Held] = set()
-        """The locks whose tokens were sent, which comes before all else."""
+        """Locks whose fencing tokens were checked, which must precede any user statement."""
         self.is_used = False
-        """The lease was given to its user."""
+        """True once user code has received the connection."""
 
     @property
     def lease(self) -> AnyLease | None:
@@ -81,16 +81,17 @@ class _Entry:
 
 
 class OpenedPostgreSQL:
-    """Everything that lives from `open` to `close`, on one event loop.
+    """Pools, open branches and completion for one participant, from `open` to `close`.
 
-    `first` is the connection over which the server was looked at, `begin` how branches begin.
+    `first` is the connection used for the preflight checks, and `begin` holds the options of each
+    branch's BEGIN.
     """
 
     def __init__(
         self,
         participant: PostgreSQL,
         binding: Binding,
-        source: Source,
+        factory: Source,
         begin: Begin,
         first: ServerConnection,
     ) -> None:
@@ -100,38 +101,38 @@ class OpenedPostgreSQL:
         self.by_branch: dict[BranchId, Work] = {}
         self.in_doubt: dict[BranchId, InDoubt] = {}
         pool_limit = BackendLimit(participant.name, participant.pool_size, self.connect)
-        finishing_limit = BackendLimit(participant.name, FINISHING_CONNECTIONS, self.connect)
-        (finishing_limit if first.is_pooled else pool_limit).track(first)
+        completion_limit = BackendLimit(participant.name, FINISHING_CONNECTIONS, self.connect)
+        (completion_limit if first.is_pooled else pool_limit).track(first)
         self.pool = Pool(pool_limit.connect, participant.pool_size, participant.idle_timeout)
-        kept = int(first.is_pooled)  # others might leave no connection of the pooler for it
-        finishing = Pool(
-            finishing_limit.connect, FINISHING_CONNECTIONS, participant.idle_timeout, kept=kept
+        min_idle = int(first.is_pooled)  # other clients might exhaust the pooler
+        completion_pool = Pool(
+            completion_limit.connect, FINISHING_CONNECTIONS, participant.idle_timeout, kept=min_idle
         )
         if first.is_pooled:
             self.pool.lend()
-        (finishing if first.is_pooled else self.pool).adopt(first)
+        (completion_pool if first.is_pooled else self.pool).adopt(first)
         self.finisher = Finisher(
             participant.name,
             self.pool,
-            finishing,
+            completion_pool,
             first.greeting.system_identifier,
             self.forget,
             self._accept_server,
         )
         self.finisher.lives.saw(first.greeting)
-        most = first.greeting.max_prepared_transactions
-        self.slots = Slots(most, self._sharers, self.recover)
+        max_prepared = first.greeting.max_prepared_transactions
+        self.slots = Slots(max_prepared, self._sharers, self.recover)
         self.copies: dict[str, Lives] = {}
-        """Of the participants, by name, whose servers were made from one backup with this one."""
+        """Incarnation trackers of participants on clones of this server, by participant name."""
         self._participant = participant
         self.fences = participant.fences
         self._name = participant.name
-        self._source = source
+        self._source = factory
         self._begin_statement = begin
         self._examiner = Examiner(participant.name, self.finisher.identify)
         self.greeting = first.greeting
         self._user = first.pgconn.user
-        # Keyed by the object: asking a transaction for its id makes its commit a recorded one.
+        # Keyed by object: reading a transaction's id forces its commit to be logged.
         self._entries: dict[GlobalTransaction, _Entry] = {}
         self._transactions: dict[BranchId, GlobalTransaction] = {}
         self._made_sessions: Sessions | None = None
@@ -141,24 +142,24 @@ class OpenedPostgreSQL:
         return self.binding.sharers() * len(self._participant.neighbours.all)
 
     def server(self) -> tuple[object, ...]:
-        """The same for databases of one server, which may be one of several copies."""
+        """Return a key that is equal for databases on one server and differs between clones."""
         present = self.finisher.lives.present or self._source.location.address
         return self.greeting.system_identifier, present
 
     def entry_of(self, transaction: GlobalTransaction) -> _Entry | None:
-        """What the transaction has here, if its branch is open; from any thread."""
+        """Return the transaction's enlistment if its branch is open. Thread-safe."""
         entry = self._entries.get(transaction)
         return entry if entry is not None and entry.lease is not None else None
 
     async def lease(self, transaction: GlobalTransaction, lock: Held | None = None) -> AnyLease:
-        """The transaction's lease, opened at its first use here, behind the token of the lock."""
+        """Return the transaction's connection, opening the branch and checking fences as needed."""
         entry = await self._leased(transaction)
         if lock is not None or transaction.guarding:
             await self.fences.pass_through(transaction, entry, lock)
         entry.is_used = True
-        lease = entry.lease
-        assert lease is not None
-        return lease
+        managed = entry.lease
+        assert managed is not None
+        return managed
 
     async def _leased(self, transaction: GlobalTransaction) -> _Entry:
         entry = self._entries.get(transaction)
@@ -167,102 +168,105 @@ class OpenedPostgreSQL:
         return entry
 
     async def _open_branch(self, transaction: GlobalTransaction, entry: _Entry) -> None:
-        until = self._waits_until(transaction)
-        session = self.pool.acquire_idle() or await self._acquire(transaction, until)
-        kind: type[AnyLease] = BlockingLease if transaction.blocking else Lease
-        await self._begin(transaction, entry, session, self.pool, kind, until)
+        deadline = self._waits_until(transaction)
+        session = self.pool.acquire_idle() or await self._acquire(transaction, deadline)
+        connection_class: type[AnyLease] = BlockingLease if transaction.blocking else Lease
+        await self._begin(transaction, entry, session, self.pool, connection_class, deadline)
 
     def _waits_until(self, transaction: GlobalTransaction) -> float:
-        """Until when to wait for a connection.
+        """Return the loop time until which the transaction may wait for a connection.
 
-        Behind a pooler others may wait for what the transaction has locked elsewhere, with all of
-        the connections. So one that has begun elsewhere gives up while there is time for another
-        attempt.
+        Behind a pooler, all connections may be held by transactions that wait for locks which this
+        one holds elsewhere. A transaction with other branches therefore gives up early enough for a
+        retry.
         """
         if not self.pool.is_lent or not (transaction.has_branches or transaction.outer):
             return transaction.waits_end
         now = self.loop.time()
-        seconds = random.uniform(*WAITS_SECONDS)  # so that of several, one gives up first
+        seconds = random.uniform(*WAITS_SECONDS)  # jitter, so that one waiter gives up first
         return now + min(seconds, (transaction.waits_end - now) / 2)
 
     def blocking_lease(
         self, transaction: GlobalTransaction, lock: Held | None = None
     ) -> BlockingLease[Any]:
-        """The same for a synchronous transaction; called in one of its threads."""
+        """Return a synchronous transaction's connection; called in one of its threads."""
         entry = self.entry_of(transaction) or transaction.run(self._leased(transaction))
         if lock is not None or transaction.guarding:
             self.fences.pass_through_blocking(transaction, entry, lock)
         entry.is_used = True
-        lease = entry.lease
-        assert isinstance(lease, BlockingLease)
-        return lease
+        managed = entry.lease
+        assert isinstance(managed, BlockingLease)
+        return managed
 
     def is_enlisted(self, transaction: GlobalTransaction, raw: psycopg.BaseConnection[Any]) -> bool:
-        """Whether the transaction's branch runs on this connection already; from any thread.
+        """Return True if the transaction's branch already runs on this connection. Thread-safe.
 
-        Raises `TransactionError` if it runs on another one.
+        Raises:
+            TransactionError: The branch runs on another connection.
         """
         entry = self.entry_of(transaction)
         if entry is None or entry.work is None:
             return False
-        home = entry.work.home
-        if not isinstance(home, Guest) or home.raw is not raw:
+        owner = entry.work.home
+        if not isinstance(owner, Guest) or owner.raw is not raw:
             raise TransactionError(
                 f"{self._name} has a connection in this transaction already, and can have only "
                 f"one: use {self._name}.connection() or session(), or enlist before the first use"
             )
         return True
 
-    async def enlist(self, transaction: GlobalTransaction, guest: Guest) -> None:
-        """Take part with a connection that was made elsewhere; the caller holds its lock.
+    async def enlist(self, transaction: GlobalTransaction, external: Guest) -> None:
+        """Open a branch on a caller-owned connection, whose lock the caller holds.
 
-        Raises `TransactionError` and `ConfigurationError` saying why it cannot.
+        Raises `TransactionError` or `ConfigurationError` if the connection is unsuitable.
         """
-        kind = kind_of(guest.raw, blocking=transaction.blocking)
+        connection_class = kind_of(external.raw, blocking=transaction.blocking)
 
         async def open_branch(transaction: GlobalTransaction, entry: _Entry) -> None:
-            session = await guest.greet(self._name, self.greeting, self._user)
+            session = await external.greet(self._name, self.greeting, self._user)
             try:
                 await self._refuse_copy(session.greeting)
             except BaseException:
-                guest.release(session)
+                external.release(session)
                 raise
-            until = self._waits_until(transaction)
-            lease = await self._begin(transaction, entry, session, guest, kind, until)
-            guest.lend(lease, transaction)
+            deadline = self._waits_until(transaction)
+            managed = await self._begin(
+                transaction, entry, session, external, connection_class, deadline
+            )
+            external.lend(managed, transaction)
 
         await self._in_turn(transaction, open_branch)
-        self.is_enlisted(transaction, guest.raw)
+        self.is_enlisted(transaction, external.raw)
 
-    # Sessions of SQLAlchemy.
+    # SQLAlchemy sessions.
 
     async def session(
         self, transaction: GlobalTransaction, lock: Held | None = None
     ) -> AsyncSession:
-        """The transaction's session, over its lease; the same one for all of its tasks."""
-        if self._made_sessions is None:  # to import SQLAlchemy takes a second or two
+        """Return the transaction's SQLAlchemy session, which all of its tasks share."""
+        if self._made_sessions is None:  # importing SQLAlchemy takes a second or two
             await asyncio.to_thread(self._sessions)
         sessions = self._sessions()
-        lease = await self.lease(transaction, lock)
+        managed = await self.lease(transaction, lock)
         entry = self._entry(transaction)
         async with entry.lock:
             if entry.session is None:
-                assert isinstance(lease, Lease)
+                assert isinstance(managed, Lease)
                 entry.session = await sessions.open_session(
-                    lease, transaction, lambda: self._spare(psycopg.AsyncConnection)
+                    managed, transaction, lambda: self._spare(psycopg.AsyncConnection)
                 )
         session: AsyncSession = entry.session
         return session
 
     def blocking_session(self, transaction: GlobalTransaction, lock: Held | None = None) -> Session:
-        """The same for a synchronous transaction; called in its thread."""
+        """Return a synchronous transaction's SQLAlchemy session; called in its thread."""
         sessions = self._sessions()
-        lease = self.blocking_lease(transaction, lock)
+        managed = self.blocking_lease(transaction, lock)
         entry = self._entry(transaction)
         with entry.thread_lock:
             if entry.session is None:
                 entry.session = sessions.open_blocking_session(
-                    lease, transaction, lambda: transaction.run(self._spare(psycopg.Connection))
+                    managed, transaction, lambda: transaction.run(self._spare(psycopg.Connection))
                 )
         session: Session = entry.session
         return session
@@ -288,10 +292,10 @@ class OpenedPostgreSQL:
             ) from error
         return Sessions(self._name, self._source.engine)
 
-    async def _spare(self, face: type[psycopg.BaseConnection[Any]]) -> ServerConnection:
-        """A connection beside the pool, for a dialect's first look; its user closes it."""
+    async def _spare(self, connection_class: type[psycopg.BaseConnection[Any]]) -> ServerConnection:
+        """Open a connection outside the pool to initialize a dialect; the caller closes it."""
         session = await self.connect()
-        session.raw = await convert_connection(session.raw, face)
+        session.raw = await convert_connection(session.raw, connection_class)
         return session
 
     # Opening a branch.
@@ -301,11 +305,11 @@ class OpenedPostgreSQL:
         transaction: GlobalTransaction,
         open_branch: Callable[[GlobalTransaction, _Entry], Awaitable[None]],
     ) -> _Entry:
-        """The transaction's entry, once its branch is open, by whichever task came first."""
+        """Return the transaction's enlistment; the first task to arrive opens the branch."""
         if transaction.log_id != self.binding.log:
             raise ConfigurationError(
-                f"{self._name} was opened by another coordinator than the one whose transaction "
-                "runs here: one coordinator must have both"
+                f"{self._name} was opened by a different coordinator than the one that runs this "
+                "transaction: use one coordinator for both"
             )
         entry = self._entries.setdefault(transaction, _Entry())
         if not entry.lock.take():
@@ -316,8 +320,8 @@ class OpenedPostgreSQL:
                     await transaction.admit()
                 await open_branch(transaction, entry)
         except (psycopg.Error, DatabaseUnavailable) as error:
-            where = self._source.location
-            reason = f"cannot be reached at {where}: {where.for_people(str(error))}"
+            dsn = self._source.location
+            reason = f"cannot be reached at {dsn}: {dsn.for_people(str(error))}"
             self._say(transaction, "unreachable", reason)
             raise TransactionAborted(f"{self._name} {reason}", retryable=True) from error
         finally:
@@ -331,18 +335,18 @@ class OpenedPostgreSQL:
         transaction: GlobalTransaction,
         entry: _Entry,
         session: ServerConnection,
-        home: SessionOwner,
-        kind: type[AnyLease],
-        until: float,
+        owner: SessionOwner,
+        connection_class: type[AnyLease],
+        deadline: float,
     ) -> AnyLease:
-        """Enlist and send BEGIN; takes the session over, whatever is raised."""
+        """Enlist and send BEGIN. Takes ownership of the session, even on failure."""
         if entry.work is None:
             try:
                 xid = await transaction.enlist(self._participant, one_phase=True)
                 if transaction.is_over:
                     raise TransactionError(f"{self._name}: the transaction of {xid} is over")
             except BaseException:
-                home.release(session)
+                owner.release(session)
                 raise
             terms = Terms(
                 self._name,
@@ -353,27 +357,27 @@ class OpenedPostgreSQL:
                 transaction.token,
                 None if transaction.blocking else transaction.hooks.handed_out,
             )
-            entry.work = Work(home, xid, terms, kind, self._examiner)
+            entry.work = Work(owner, xid, terms, connection_class, self._examiner)
             self.by_branch[xid.branch] = entry.work
             self._transactions[xid.branch] = transaction
-        entry.work.home = home  # an earlier attempt to begin may have failed elsewhere
+        entry.work.home = owner  # an earlier attempt may have failed with another owner
         try:
             begin = self._begin_statement
             if isinstance(transaction, CalledTransaction):
                 begin = begin.for_call(transaction.deadline - transaction.loop.time())
-            is_lent = session.is_pooled
-            with self.pool.room.expecting(self._begun) if is_lent else nullcontext():
-                return await entry.work.begin(session, begin, until)
+            is_pooled = session.is_pooled
+            with self.pool.room.expecting(self._begun) if is_pooled else nullcontext():
+                return await entry.work.begin(session, begin, deadline)
         except TimeoutError as error:
             raise self._no_connection(transaction) from error
         except TransactionAborted as error:
             votes.refused(self._name, entry.work.xid, str(error))
             raise
 
-    async def _acquire(self, transaction: GlobalTransaction, until: float) -> ServerConnection:
+    async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:
         nested = transaction.outer is not None
         try:
-            return await self.pool.acquire(until, nested=nested)
+            return await self.pool.acquire(deadline, nested=nested)
         except TimeoutError as error:
             raise self._no_connection(transaction) from error
 
@@ -390,122 +394,127 @@ class OpenedPostgreSQL:
         return TransactionAborted(reason, retryable=True)
 
     def _begun(self) -> int:
-        """How many transactions have a connection of the pool, and one of the pooler with it."""
-        of_pool = (work for work in self.by_branch.values() if work.home is self.pool)
-        return sum(work.lease is not None for work in of_pool) + self.finisher.places
+        """Count the pool connections that currently occupy a server connection of the pooler."""
+        pooled = (branch for branch in self.by_branch.values() if branch.home is self.pool)
+        return sum(branch.lease is not None for branch in pooled) + self.finisher.places
 
-    def _say(self, transaction: GlobalTransaction, what: str, reason: str) -> None:
-        if isinstance(transaction, GlobalTransaction):  # a trial's is none
+    def _say(self, transaction: GlobalTransaction, event: str, reason: str) -> None:
+        if isinstance(transaction, GlobalTransaction):  # the conformance suite uses a stand-in
             fields = {"participant": self._name, "reason": reason}
             name, message = transaction.id_in_logs, "%s: %s"
-            log_transaction(logger, logging.DEBUG, name, what, message, *fields.values(), **fields)
+            log_transaction(logger, logging.DEBUG, name, event, message, *fields.values(), **fields)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """See `TellsWaits.waits_of`."""
-        works = [each for each in self.by_branch.values() if each.xid.transaction == transaction]
-        running = [found for each in works if (found := each.at_work) is not None]
-        asked = (self._holdup(session, text, seconds) for session, text in running)
-        return await asyncio.gather(*asked)
+        """Describe what the transaction's running statements are waiting for."""
+        branches = [
+            branch for branch in self.by_branch.values() if branch.xid.transaction == transaction
+        ]
+        running = [statement for branch in branches if (statement := branch.at_work) is not None]
+        queries = (self._holdup(session, text, seconds) for session, text in running)
+        return await asyncio.gather(*queries)
 
     async def _holdup(self, session: ServerConnection, statement: str, seconds: float) -> str:
         process_id = None if session.is_pooled else session.greeting.process_id
-        ours = {str(each.process_id): each.xid.transaction for each in self.by_branch.values()}
-        ask = self.finisher.ask
-        return await what_holds_up(self._name, statement, process_id, ask, seconds, ours)
+        transactions_by_pid = {
+            str(branch.process_id): branch.xid.transaction for branch in self.by_branch.values()
+        }
+        execute = self.finisher.ask
+        return await what_holds_up(
+            self._name, statement, process_id, execute, seconds, transactions_by_pid
+        )
 
-    # Ending.
+    # Completion.
 
-    def drop(self, work: Work) -> None:
-        """The branch is no longer open here; what may be prepared all the same is remembered."""
-        branch = work.xid.branch
+    def drop(self, open_branch: Work) -> None:
+        """Remove an open branch, and remember it if a PREPARE may still take effect."""
+        branch = open_branch.xid.branch
         self.by_branch.pop(branch, None)
         transaction = self._transactions.pop(branch, None)
         if transaction is not None:
             self._entries.pop(transaction, None)
-        if work.place is not None:
-            self.finisher.keep_place(branch, work.place)
-        if work.in_doubt is not None:
-            self.in_doubt[branch] = work.in_doubt
+        if open_branch.place is not None:
+            self.finisher.keep_place(branch, open_branch.place)
+        if open_branch.in_doubt is not None:
+            self.in_doubt[branch] = open_branch.in_doubt
             if len(self.in_doubt) > IN_DOUBT_MAX:
                 del self.in_doubt[next(iter(self.in_doubt))]
 
     def forget(self, branch: BranchId) -> None:
-        """The branch has ended on the server."""
+        """Release the state and the slot of a branch that is complete on the server."""
         self.in_doubt.pop(branch, None)
         self.slots.give(branch)
 
     async def recover(self) -> Collection[Branch]:
-        """What is prepared here; the slots of branches that others have ended are given back."""
+        """List the prepared branches, and release the slots of those completed elsewhere."""
         unsettled = self.by_branch.keys() | self.in_doubt.keys()
         held = {branch for branch, _ in self.slots.holders()} - unsettled
-        found = await self.finisher.recover(self.binding.log)
-        for branch in held - {each.id for each in found}:
+        prepared = await self.finisher.recover(self.binding.log)
+        for branch in held - {listed.id for listed in prepared}:
             self.slots.give(branch)
-        return found
+        return prepared
 
     async def may_carry(self, home: Home) -> bool:
-        """Whether commits here can record decisions in the log's home."""
+        """Return True if commits in this database can write to the decision log."""
         reply = await self.finisher.ask(statements.can_carry(home.may_write))
         return reply.succeeded and set(reply.rows[0]) == {"t"}
 
     def close(self) -> None:
-        for work in list(self.by_branch.values()):
-            work.lose(f"{self._name} was closed")
-            self.drop(work)
+        for branch in list(self.by_branch.values()):
+            branch.lose(f"{self._name} was closed")
+            self.drop(branch)
         self.pool.close()
         self.finisher.close()
 
     async def wait_closed(self) -> None:
-        """Until nothing of it is left on the event loop, after `close`."""
+        """Wait, after `close`, until no task is left on the event loop."""
         await self.pool.wait_closed()
         await self.finisher.wait_closed()
 
     async def connect(self) -> ServerConnection:
-        """A connection to the server that was opened, and to no other one.
-
-        Raises `psycopg.Error`, `DatabaseUnavailable` and `ConfigurationError`.
-        """
+        """Open a connection and verify that it leads to the server that was first opened."""
         session = await self._source.connect()
         self._accept_server(session)
         return session
 
     def _accept_server(self, session: ServerConnection) -> None:
         """Record the session's server, or close the session and raise if it is the wrong one."""
-        found = session.greeting
-        if found.system_identifier != self.greeting.system_identifier:
+        info = session.greeting
+        if info.system_identifier != self.greeting.system_identifier:
             session.close()
             raise ConfigurationError(
-                f"{self._name} leads to another PostgreSQL cluster than when it was opened (system "
-                f"identifier {found.system_identifier}, not {self.greeting.system_identifier}): "
-                "point its url back, or restart"
+                f"{self._name} now leads to a different PostgreSQL cluster than when it was "
+                f"opened (system identifier {info.system_identifier}, not "
+                f"{self.greeting.system_identifier}): point its url back, or restart"
             )
-        if other := copies.at(found.life, self.copies):
+        if other := copies.at(info.life, self.copies):
             session.close()
             raise ConfigurationError(
-                f"{self._name} leads to the server of {other!r} now, which is a copy of its own: "
-                "point their urls to two servers again"
+                f"{self._name} now leads to the server of {other!r}, which is a clone of its own "
+                "server: point their urls to separate servers again"
             )
-        if found.in_recovery:
+        if info.in_recovery:
             session.close()
-            raise DatabaseUnavailable(f"{self._name} is a standby just now: waiting for a primary")
-        self.finisher.lives.saw(found)
+            raise DatabaseUnavailable(f"{self._name} is currently a standby: waiting for a primary")
+        self.finisher.lives.saw(info)
 
     async def life(self) -> int:
-        """In which life the server is now, by `Greeting.life`. Raises the same."""
+        """Connect and return the server's current incarnation."""
         session = await self.connect()
         session.close()
         return session.greeting.life
 
-    async def _refuse_copy(self, found: Greeting) -> None:
-        """Nobody could end a branch on a copy of the server, such as another shard's."""
-        here = self.finisher.lives.present
-        if here and found.life not in (0, here) and found.life != await self.life():
+    async def _refuse_copy(self, info: Greeting) -> None:
+        """Reject a connection to a clone, such as another shard, where recovery would not look."""
+        current = self.finisher.lives.present
+        if current and info.life not in (0, current) and info.life != await self.life():
             raise ConfigurationError(
                 f"the connection leads to another server than participant {self._name!r}, made "
                 "from the same backup: enlist it with the participant of its own server"
             )
 
     def _holders(self) -> str:
-        ids = [work.xid.transaction for work in self.by_branch.values() if work.lease is not None]
-        shown = ", ".join(ids[:3])
-        return f"{shown} and {len(ids) - 3} more" if len(ids) > 3 else shown or "others"
+        ids = [
+            branch.xid.transaction for branch in self.by_branch.values() if branch.lease is not None
+        ]
+        listed = ", ".join(ids[:3])
+        return f"{listed} and {len(ids) - 3} more" if len(ids) > 3 else listed or "others"

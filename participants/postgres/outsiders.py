@@ -1,7 +1,7 @@
-"""Sees what is written through a participant's engine beside the transaction that runs.
+"""Detect writes on a participant's engine that bypass the active global transaction.
 
-An engine has one listener, from the first participant that is made with it on, which does nothing
-while none of them is open: SQLAlchemy's lists of listeners must not change while statements run.
+Each engine gets one permanent listener, which does nothing while none of its participants is open.
+SQLAlchemy's listener lists must not change while statements run.
 """
 
 from __future__ import annotations
@@ -27,54 +27,55 @@ _WRITES = re.compile(
     r"(?:INSERT|UPDATE|DELETE|MERGE|COPY|CALL|DO|CREATE|ALTER|DROP|TRUNCATE|GRANT|REVOKE|NOTIFY)\b",
     re.IGNORECASE | re.DOTALL,
 )
-"""What needs no question to the server, and is refused before it runs."""
+"""Statements that are known to write, and so can be rejected before they run."""
 
 _WRITES_NOTHING = re.compile(
     rf"{_START}(?:(?:SET|RESET|SHOW|LOCK|SAVEPOINT|RELEASE|ROLLBACK)\b[^;]*"
     r"|SELECT\s+nextval\s*\([^();]*\)\s*);?\s*",
     re.IGNORECASE | re.DOTALL,
 )
-"""What needs none either. A question before SET TRANSACTION would make the server refuse that, and
-the number of a sequence is never given back."""
+"""Statements that need no check on the server. A query before SET TRANSACTION would make that fail,
+and `nextval` is never rolled back anyway.
+"""
 
 _HAS_WRITTEN = "SELECT txid_current_if_assigned() IS NOT NULL"
 READS_MOST = 1000
 
 _of_engines: WeakKeyDictionary[Engine, ReferenceType[Outsiders]] = WeakKeyDictionary()
-"""An engine keeps its own, as its listener."""
+"""Weak references; each engine keeps its detector alive as a listener."""
 
 
 class Outsiders:
-    """Who works on one engine without having joined."""
+    """Listener that reports unenlisted writes on one engine."""
 
     def __init__(self, engine: Engine) -> None:
         self._participants: tuple[Participant, ...] = ()
-        """Those that are open."""
+        """The engine's open participants."""
         self._reads: set[str] = set()
-        """Statements that have written nothing, and are not asked about again."""
+        """Statements that were found not to write, and are not checked again."""
         self._unsure: WeakKeyDictionary[Any, tuple[GlobalTransaction, Participant]]
-        """Executions of which the server is asked whether they have written."""
+        """Executions after which the server must be asked whether they wrote."""
         self._unsure = WeakKeyDictionary()
         event.listen(engine, "before_cursor_execute", self._before)
         event.listen(engine, "after_cursor_execute", self._after)
 
     @classmethod
     def of(cls, engine: Engine) -> Outsiders:
-        """Those of the engine, which may be one of another's that has options of its own."""
+        """Return the engine's detector, which engines derived by `execution_options` share."""
         engine = sqlalchemy_compat.original_engine(engine)
-        known = _of_engines.get(engine)
-        found = None if known is None else known()
-        if found is None:
-            found = cls(engine)
-            _of_engines[engine] = ref(found)
-        return found
+        reference = _of_engines.get(engine)
+        detector = None if reference is None else reference()
+        if detector is None:
+            detector = cls(engine)
+            _of_engines[engine] = ref(detector)
+        return detector
 
     @staticmethod
     def participants_of(engine: Engine) -> tuple[Participant, ...]:
-        """Those that are open and were made with the engine."""
-        known = _of_engines.get(sqlalchemy_compat.original_engine(engine))
-        found = None if known is None else known()
-        return () if found is None else found._participants
+        """Return the open participants that were created with this engine."""
+        reference = _of_engines.get(sqlalchemy_compat.original_engine(engine))
+        detector = None if reference is None else reference()
+        return () if detector is None else detector._participants
 
     def watch(self, participant: Participant) -> None:
         self._participants = (*self._without(participant), participant)
@@ -83,7 +84,7 @@ class Outsiders:
         self._participants = self._without(participant)
 
     def _without(self, participant: Participant) -> tuple[Participant, ...]:
-        return tuple(each for each in self._participants if each is not participant)
+        return tuple(other for other in self._participants if other is not participant)
 
     def _before(
         self,
@@ -94,7 +95,7 @@ class Outsiders:
         execution: Any,
         many: bool,
     ) -> None:
-        """What surely writes is told of before it runs, so that it can be refused."""
+        """Report a certain write before it runs, so that it can be rejected."""
         for participant in self._participants:
             transaction = beside(participant)
             if transaction is None or statement in self._reads or has_joined(connection):
@@ -103,7 +104,7 @@ class Outsiders:
                 tell(transaction, participant, place_outside(PACKAGES))
             elif _WRITES_NOTHING.fullmatch(statement):
                 continue
-            elif not _has_written(connection):  # before: then nobody could tell the two apart
+            elif not _has_written(connection):  # an earlier write would mask this one
                 self._unsure[execution] = transaction, participant
 
     def _after(
@@ -115,29 +116,29 @@ class Outsiders:
         execution: Any,
         many: bool,
     ) -> None:
-        """Of everything else the server knows, as of a function that a SELECT has called."""
-        unsure = self._unsure.pop(execution, None) if self._unsure else None
-        if unsure is None:
+        """Ask the server whether the statement wrote, as a SELECT of a function may."""
+        pending = self._unsure.pop(execution, None) if self._unsure else None
+        if pending is None:
             return
         has_written = _has_written(connection)
         if has_written:
-            tell(*unsure, place_outside(PACKAGES))
+            tell(*pending, place_outside(PACKAGES))
         elif has_written is not None:
-            if len(self._reads) >= READS_MOST:  # texts that never come again must not fill it
+            if len(self._reads) >= READS_MOST:  # bound the cache against one-off statements
                 self._reads.clear()
             self._reads.add(statement)
 
 
 def has_joined(connection: Connection) -> bool:
-    """Whether it works in a transaction of ours, or is none that could."""
+    """Return True if the connection belongs to a global transaction."""
     if isinstance(connection, LeasedConnection):
         return True
     driver = connection.connection.driver_connection
-    return "wait" in vars(driver)  # lent, as `Guest` does it
+    return "wait" in vars(driver)  # shadowed by `ExternalConnection.attach`
 
 
 def _has_written(connection: Connection) -> bool | None:
-    """Whether its open transaction on the server has a number; None without one, in autocommit."""
+    """Return whether the open server transaction has an xid, or None if there is none open."""
     driver: Any = connection.connection.driver_connection
     if driver.info.transaction_status != TransactionStatus.INTRANS:
         return None

@@ -1,8 +1,8 @@
-"""A PostgreSQL database as a participant: leased connections and PREPARE TRANSACTION.
+"""The PostgreSQL participant, based on PREPARE TRANSACTION.
 
-No table is needed in the database, and no superuser. A vote PREPARED survives `kill -9` of the
-server; what a stranger needs to end the branch is in its token. `docs/design.md` section 5 and
-PostgreSQL's documentation of PREPARE TRANSACTION are the sources.
+It needs no table in the database and no superuser. A PREPARED vote survives `kill -9` of the
+server, and its token holds everything another process needs to complete the branch. See
+`docs/design.md` section 5 and PostgreSQL's documentation of PREPARE TRANSACTION.
 """
 
 from __future__ import annotations
@@ -60,25 +60,32 @@ if TYPE_CHECKING:
 POOL_SIZE_MAX = 1000
 
 _of_parents: list[OpenedPostgreSQL] = []
-"""What was open when this process was forked. It is never touched again, nor deleted: its sockets
-are the parent's."""
+"""Resource managers that were open at a fork. Their sockets belong to the parent process, so they
+are never used again or garbage-collected.
+"""
 
 
 class PostgreSQL:
-    """A PostgreSQL database. `name` stands for it in records and messages.
+    """A PostgreSQL database that participates in global transactions.
 
-    `url` is a libpq connection string, or a SQLAlchemy engine on psycopg. Of an engine the
-    arguments, events and dialect are used, but not the pool. `pool_size` bounds the transactions
-    that work here at the same time; four more connections are used to end branches. `lock_timeout`
-    and `statement_timeout` bound each statement of a transaction, in seconds. A connection that
-    nobody has needed for `idle_timeout` seconds is closed, and behind a pooler after one.
+    No connection is made until a coordinator opens the participant.
 
-    `configure` is awaited once with each new `psycopg.AsyncConnection`. Adapters, settings and row
-    factories that it sets hold for every transaction. A role is set in the url instead, with
-    `options=-c role=...`.
+    Args:
+        name: The participant's name in log records and messages.
+        url: A libpq connection string, or a SQLAlchemy engine that uses psycopg. An engine's
+            arguments, events and dialect are used, but not its pool.
+        pool_size: Maximum number of transactions that use this database concurrently. Four more
+            connections are used to complete branches.
+        lock_timeout: Maximum lock wait of each statement, in seconds.
+        statement_timeout: Maximum duration of each statement, in seconds.
+        idle_timeout: Seconds after which an unused connection is closed. Behind a pooler it is at
+            most one second.
+        configure: Async function called once with each new `psycopg.AsyncConnection`. Adapters,
+            settings and row factories that it sets apply to every transaction. Set a role in the
+            URL instead, with `options=-c role=...`.
 
-    Raises `ConfigurationError` for wrong arguments. Nothing is connected before a coordinator opens
-    it.
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
@@ -96,8 +103,8 @@ class PostgreSQL:
         self._source = source_of(name, url, configure)
         if not isinstance(pool_size, int) or not 1 <= pool_size <= POOL_SIZE_MAX:
             raise ConfigurationError(
-                f"participant {name!r}: pool_size is 1 to {POOL_SIZE_MAX} connections, "
-                f"not {pool_size!r}"
+                f"participant {name!r}: pool_size must be 1 to {POOL_SIZE_MAX} connections, not "
+                f"{pool_size!r}"
             )
         self._pool_size = pool_size
         self._idle_timeout = (_milliseconds(name, "idle_timeout", idle_timeout) or 0) / 1000
@@ -108,122 +115,180 @@ class PostgreSQL:
         self._open: OpenedPostgreSQL | None = None
         self.neighbours = Neighbours(pool_size)
         self.blocking = BlockingPostgreSQL(self)
-        """The same verbs for synchronous callers."""
+        """The synchronous API."""
         self.barriers = PostgreSQLBarriers(name, self._source, self._opened)
-        """For steps of sagas that name this participant as their `barrier`."""
+        """Barriers for saga steps that name this participant as their `barrier`."""
         self.fences = Fences(name, self._opened)
-        """For what is done under a lock."""
+        """Fencing-token checks for work done under a distributed lock."""
 
     @property
     def name(self) -> str:
+        """The participant's name in log records and messages."""
         return self._name
 
     @property
     def pool_size(self) -> int:
-        """How many connections there are at most for transactions."""
+        """Maximum number of connections used for transactions."""
         return self._pool_size
 
     @property
     def idle_timeout(self) -> float:
-        """After how many seconds a connection is closed that nobody needs."""
+        """Seconds after which an unused connection is closed."""
         return self._idle_timeout
 
     @property
     def at_once(self) -> int:
-        """See `Bounded`: every transaction needs a connection here, and then a prepared slot."""
-        opened = self._open
+        """Maximum concurrency (see `Bounded`), limited by connections and prepared slots."""
+        manager = self._open
         return (
-            self._pool_size if opened is None else min(opened.pool.room.at_once, opened.slots.share)
+            self._pool_size
+            if manager is None
+            else min(manager.pool.room.at_once, manager.slots.share)
         )
 
     @property
     def prepared_slots(self) -> tuple[int, int] | None:
-        """See `Slotted.prepared_slots`."""
+        """The server's used and total prepared-transaction slots, or None if not yet known."""
         return None if self._open is None else self._open.finisher.slots_seen
 
     def connection(self, *, lock: Held | None = None) -> Enlisting[psycopg.AsyncConnection[Any]]:
-        """The running transaction's connection here: `await` it, or use it with `async with`.
+        """Return the current transaction's connection to this database.
 
-        The first call makes this database part of the transaction and sends BEGIN. Later calls,
-        also in other tasks of the transaction, get the same connection. Leaving an `async with`
-        block neither commits nor closes anything. Raises `TransactionError` outside a transaction,
-        and `TransactionAborted` (retryable) when no connection is free before the deadline.
+        The first call enlists the database and sends BEGIN. Later calls, including those in other
+        tasks of the transaction, return the same connection.
 
-        With a `lock` the database first compares its token, in this transaction: a former holder
-        gets `LockLost`, and a new one waits for what the former one has prepared.
+        Args:
+            lock: A lock whose fencing token the database checks first, in this transaction. A new
+                holder waits for branches that the previous holder has prepared.
+
+        Returns:
+            An object to `await` or to use with `async with`. Leaving the block neither commits nor
+            closes the connection.
+
+        Raises:
+            TransactionError: No transaction is active.
+            TransactionAborted: No connection became free before the deadline. Retryable.
+            LockLost: The database has seen a later holder of `lock`.
         """
-        verb = f"{self._name}.connection()"
-        transaction = required(verb, blocking=False)
-        ask = partial(self._opened().lease, transaction, lock)
-        return Enlisting(verb, ask, transaction.hooks.handed_out)
+        method = f"{self._name}.connection()"
+        transaction = required(method, blocking=False)
+        acquire = partial(self._opened().lease, transaction, lock)
+        return Enlisting(method, acquire, transaction.hooks.handed_out)
 
     def session(self, *, lock: Held | None = None) -> Enlisting[AsyncSession]:
-        """The transaction's SQLAlchemy session here, over the same connection.
+        """Return the current transaction's SQLAlchemy session for this database.
 
-        It is flushed before the commit. `lock` and what is raised are as for `connection`; without
-        SQLAlchemy it is `ConfigurationError`.
+        The session uses the same connection as `connection` and is flushed before the commit.
+
+        Args:
+            lock: A lock whose fencing token is checked first; see `connection`.
+
+        Returns:
+            An object to `await` or to use with `async with`.
+
+        Raises:
+            ConfigurationError: SQLAlchemy is not installed.
+            TransactionError: In the same cases as `connection`.
         """
-        verb = f"{self._name}.session()"
-        transaction = required(verb, blocking=False)
-        ask = partial(self._opened().session, transaction, lock)
-        return Enlisting(verb, ask, transaction.hooks.handed_out)
+        method = f"{self._name}.session()"
+        transaction = required(method, blocking=False)
+        acquire = partial(self._opened().session, transaction, lock)
+        return Enlisting(method, acquire, transaction.hooks.handed_out)
 
     def enlist(self, made_elsewhere: Any, *, lock: Held | None = None) -> Coroutine[Any, Any, None]:
-        """Make a connection or session that was made elsewhere part of the running transaction.
+        """Enlist a caller-owned connection or session in the current transaction.
 
-        It is an asynchronous one of psycopg or of SQLAlchemy, and no transaction is open on it.
-        Until the end it is the transaction's only connection here; then its owner has it back.
-        Repeating the call changes nothing. `lock` is as for `connection`. Raises `TransactionError`
-        or `ConfigurationError`, with the reason and the fix, if it cannot take part.
+        It becomes the transaction's only connection to this database and returns to its owner when
+        the transaction ends. Repeating the call has no effect.
+
+        Args:
+            made_elsewhere: An asynchronous psycopg connection, or an asynchronous SQLAlchemy
+                connection or session, with no open transaction.
+            lock: A lock whose fencing token is checked first; see `connection`.
+
+        Returns:
+            A coroutine, which must be awaited.
+
+        Raises:
+            TransactionError: The connection is in use or closed, or the transaction already has
+                another connection to this database.
+            ConfigurationError: The connection has the wrong type, database or role.
         """
-        verb = f"{self._name}.enlist"
-        transaction = required(f"{verb}()", blocking=False)
+        method = f"{self._name}.enlist"
+        transaction = required(f"{method}()", blocking=False)
         return transaction.hooks.handed_out.verb(
-            verb, self._enlist(transaction, made_elsewhere, lock)
+            method, self._enlist(transaction, made_elsewhere, lock)
         )
 
     async def _enlist(
         self, transaction: GlobalTransaction, made_elsewhere: Any, lock: Held | None
     ) -> None:
-        opened = self._opened()
+        manager = self._opened()
         async with driver_of(made_elsewhere, transaction) as (raw, owner):
-            if opened.is_enlisted(transaction, raw):
-                await opened.lease(transaction, lock)
+            if manager.is_enlisted(transaction, raw):
+                await manager.lease(transaction, lock)
                 return
             if raw.lock.locked():
-                raise refused(self._name, "a statement is running on it", "Wait for its end first")
-            guest = Guest(raw, owner)
+                raise refused(self._name, "a statement is running on it", "Wait for it to finish")
+            external = Guest(raw, owner)
             try:
                 async with raw.lock:
-                    await opened.enlist(transaction, guest)
-                await opened.lease(transaction, lock)
+                    await manager.enlist(transaction, external)
+                await manager.lease(transaction, lock)
             finally:
-                guest.tell_what_was_heard()
+                external.tell_what_was_heard()
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """See `NeedsParticipants.meet`: databases of one server share its slots."""
-        others = (each for each in participants.values() if each is not self)
-        self.neighbours.meet([each.neighbours for each in others if isinstance(each, PostgreSQL)])
+        """Register the coordinator's other databases; those on one server share its slots.
+
+        Args:
+            participants: All participants of the coordinator, by name.
+        """
+        others = (other for other in participants.values() if other is not self)
+        self.neighbours.meet(
+            [other.neighbours for other in others if isinstance(other, PostgreSQL)]
+        )
 
     def fenced(self, lock: Held) -> AbstractAsyncContextManager[psycopg.AsyncConnection[Any]]:
-        """`async with accounts.fenced(lock) as connection:` is a local transaction under a lock.
+        """Run a local transaction under a lock, after checking its fencing token.
 
-        It commits at the end of the block, and compares the token first, as `connection` does.
+        Use as `async with accounts.fenced(lock) as connection:`.
+
+        Args:
+            lock: The held lock; see `connection`.
+
+        Returns:
+            A context manager that yields the connection and commits when the block ends.
+
+        Raises:
+            LockLost: The database has seen a later holder of the lock.
+            TransactionError: Another transaction is active.
         """
         return fenced(self, lock)
 
     async def open(self, binding: Binding) -> str:
-        """Connect, check the server's settings, and return its identity."""
-        opened = self._open
-        if opened is not None and opened.process != fork.number:
+        """Connect and check the server's settings. Called by the coordinator.
+
+        Args:
+            binding: The coordinator's cluster and decision log.
+
+        Returns:
+            The database's `identity`.
+
+        Raises:
+            ConfigurationError: The participant is already open, or the server is unreachable or
+                cannot prepare transactions.
+        """
+        manager = self._open
+        if manager is not None and manager.process != fork.number:
             await self.close()
-        elif opened is not None and opened.loop.is_closed():
+        elif manager is not None and manager.loop.is_closed():
             with suppress(RuntimeError):  # its loop ended without closing the coordinator
                 await self.close()
         if self._open is not None:
             raise ConfigurationError(
-                f"participant {self._name!r} is open already, for cluster "
-                f"{self._open.binding.cluster!r}: give each coordinator a participant of its own"
+                f"participant {self._name!r} is already open for cluster "
+                f"{self._open.binding.cluster!r}: give each coordinator its own participant"
             )
         first = await connect_checked(self._name, self._source.location, self._source.connect)
         self._open = OpenedPostgreSQL(self, binding, self._source, self._begin, first)
@@ -234,11 +299,21 @@ class PostgreSQL:
 
     @property
     def identity(self) -> str:
-        """The server and the database."""
+        """The server's system identifier and the database name."""
         return self._opened().greeting.identity
 
     async def is_apart_from(self, other: Participant) -> bool:
-        """See `Copied.is_apart_from`."""
+        """Check whether a participant with the same identity is on a clone of this server.
+
+        Args:
+            other: An open participant with the same `identity`.
+
+        Returns:
+            True if the two are on different servers.
+
+        Raises:
+            ConfigurationError: The servers could not be compared.
+        """
         if not isinstance(other, PostgreSQL):
             return False
         here, there = self._opened(), other._opened()
@@ -250,140 +325,246 @@ class PostgreSQL:
         return True
 
     async def close(self) -> None:
-        """Close every connection; open work is rolled back, prepared branches stay prepared."""
-        opened, self._open = self._open, None
-        if opened is None:
+        """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
+        manager, self._open = self._open, None
+        if manager is None:
             return
         if self._source.outsiders is not None:
             self._source.outsiders.leave(self)
-        if opened.process == fork.number:
-            opened.close()
-            await opened.wait_closed()
+        if manager.process == fork.number:
+            manager.close()
+            await manager.wait_closed()
         else:
-            _of_parents.append(opened)
+            _of_parents.append(manager)
 
     async def prepare(self, xid: Xid) -> Vote:
-        """See `Participant.prepare`. The vote's reason is for the caller, with the SQLSTATE."""
+        """Prepare a branch; see `Participant.prepare`.
+
+        Args:
+            xid: The branch's identifier.
+
+        Returns:
+            The vote. Its reason is meant for the caller and includes the SQLSTATE.
+
+        Raises:
+            DatabaseUnavailable: The response was lost, so the branch may be prepared.
+        """
         return await self._prepare(xid)
 
     async def _prepare(self, xid: Xid, home: Home | None = None) -> Vote:
-        opened = self._opened()
-        work = opened.by_branch.get(xid.branch)
-        if work is None:
-            reason = f"nothing is open in {self._name} under branch {xid}"
+        manager = self._opened()
+        open_branch = manager.by_branch.get(xid.branch)
+        if open_branch is None:
+            reason = f"{self._name} has no open branch {xid}"
             return Vote(VoteKind.ABORTED, reason=reason)
-        async with work.lock:
+        async with open_branch.lock:
             try:
-                vote = await work.prepare(opened.slots, home)
+                vote = await open_branch.prepare(manager.slots, home)
             except BaseException:
-                opened.drop(work)
+                manager.drop(open_branch)
                 raise
             if vote.kind not in (VoteKind.READ_ONLY, VoteKind.READY):
-                opened.drop(work)
+                manager.drop(open_branch)
             if vote.kind is VoteKind.ABORTED:
-                opened.slots.give(xid.branch)
+                manager.slots.give(xid.branch)
             return vote
 
     def prepare_at_once(self, xid: Xid) -> Send | None:
-        """See `Prompt.prepare_at_once`."""
-        opened = self._opened()
-        work = opened.by_branch.get(xid.branch)
-        send = None if work is None else work.prepare_at_once(opened.slots)
-        if work is None or send is None:
+        """Prepare a branch on the fast path; see `Prompt.prepare_at_once`.
+
+        Args:
+            xid: The branch's identifier.
+
+        Returns:
+            A function that sends PREPARE, or None if `prepare` must be used.
+        """
+        manager = self._opened()
+        open_branch = manager.by_branch.get(xid.branch)
+        send = None if open_branch is None else open_branch.prepare_at_once(manager.slots)
+        if open_branch is None or send is None:
             return None
 
-        def prepare(voted: Callable[[Vote | Exception], None]) -> None:
-            def answered(answer: Vote | Exception) -> None:
-                opened.drop(work)
-                if isinstance(answer, Vote) and answer.kind is VoteKind.ABORTED:
-                    opened.slots.give(xid.branch)
-                voted(answer)
+        def prepare(on_vote: Callable[[Vote | Exception], None]) -> None:
+            def on_result(result: Vote | Exception) -> None:
+                manager.drop(open_branch)
+                if isinstance(result, Vote) and result.kind is VoteKind.ABORTED:
+                    manager.slots.give(xid.branch)
+                on_vote(result)
 
-            send(answered)
+            send(on_result)
 
         return prepare
 
     async def may_carry(self, home: Home) -> bool:
-        """See `Carrier.may_carry`."""
+        """Check whether commits here can record decisions; see `Carrier.may_carry`.
+
+        Args:
+            home: The location of the decision log.
+
+        Returns:
+            True if a branch can write the decision in its own commit.
+        """
         return await self._opened().may_carry(home)
 
     def stay_at_once(self, xid: Xid, home: Home) -> Vote | None:
-        """See `Carrier.stay_at_once`."""
-        work = self._opened().by_branch.get(xid.branch)
-        return None if work is None else work.stay_at_once(home)
+        """Defer a branch's prepare without a round trip; see `Carrier.stay_at_once`.
+
+        Args:
+            xid: The branch's identifier.
+            home: The location of the decision log.
+
+        Returns:
+            A READY vote, or None if `prepare_or_stay` must be used.
+        """
+        open_branch = self._opened().by_branch.get(xid.branch)
+        return None if open_branch is None else open_branch.stay_at_once(home)
 
     async def prepare_or_stay(self, xid: Xid, home: Home) -> Vote:
-        """See `Carrier.prepare_or_stay`."""
+        """Prepare a branch unless its commit can record the decision.
+
+        Args:
+            xid: The branch's identifier.
+            home: The location of the decision log.
+
+        Returns:
+            READY if the branch stays open for `commit_carrying`, otherwise the vote of `prepare`.
+        """
         return await self._prepare(xid, home)
 
     async def commit_carrying(self, branch: Branch, write: Write) -> Ending | Vote:
-        """See `Carrier.commit_carrying`."""
-        opened = self._opened()
-        work = opened.by_branch[branch.id]
-        async with work.lock:
+        """Commit a branch and record the decision atomically; see `Carrier.commit_carrying`.
+
+        Args:
+            branch: A branch that voted READY.
+            write: Builds the SQL that records the decision.
+
+        Returns:
+            The branch outcome, or an ABORTED vote if nothing was committed.
+
+        Raises:
+            DatabaseUnavailable: The outcome of the commit is unknown.
+        """
+        manager = self._opened()
+        open_branch = manager.by_branch[branch.id]
+        async with open_branch.lock:
             try:
-                return await work.commit_carrying(write)
+                return await open_branch.commit_carrying(write)
             finally:
-                opened.drop(work)
+                manager.drop(open_branch)
 
     def commit_at_once(self, branch: Branch) -> Send | None:
-        """See `Prompt.commit_at_once`."""
+        """Commit a prepared branch on the fast path; see `Prompt.commit_at_once`.
+
+        Args:
+            branch: The prepared branch.
+
+        Returns:
+            A function that sends COMMIT PREPARED, or None if `commit` must be used.
+        """
         return self._opened().finisher.commit_at_once(branch)
 
     async def commit(self, branch: Branch) -> Ending:
-        """See `Participant.commit`. Raises `DatabaseUnavailable` when it may be repeated soon."""
-        opened = self._opened()
-        work = opened.by_branch.get(branch.id)
-        if work is not None:
-            async with work.lock:
-                if opened.by_branch.get(branch.id) is work:
-                    if not work.is_read_only:
+        """Commit a prepared or read-only branch; see `Participant.commit`.
+
+        Args:
+            branch: The branch to commit.
+
+        Returns:
+            The branch outcome, which may be heuristic.
+
+        Raises:
+            DatabaseUnavailable: The call should be retried.
+            ConfigurationError: An operator must fix the URL or the role first.
+        """
+        manager = self._opened()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is not None:
+            async with open_branch.lock:
+                if manager.by_branch.get(branch.id) is open_branch:
+                    if not open_branch.is_read_only:
                         raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
                     try:
-                        return await work.commit()
+                        return await open_branch.commit()
                     finally:
-                        opened.drop(work)
-        ending = await opened.finisher.commit(branch)
-        opened.forget(branch.id)
+                        manager.drop(open_branch)
+        ending = await manager.finisher.commit(branch)
+        manager.forget(branch.id)
         return ending
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
-        """See `OnePhase`. PostgreSQL tells by `pg_xact_status` how a lost COMMIT ended."""
-        opened = self._opened()
-        work = opened.by_branch.get(branch.id)
-        if work is None:
-            return Verdict.ABORT, f"nothing is open in {self._name} under branch {branch.xid}", True
-        async with work.lock:
+        """Commit an unprepared branch as the decision; see `OnePhase`.
+
+        If the response to COMMIT is lost, the outcome is looked up with `pg_xact_status`.
+
+        Args:
+            branch: The open branch.
+
+        Returns:
+            The verdict, the reason for an abort, and whether a retry may succeed.
+
+        Raises:
+            DatabaseUnavailable: The outcome cannot be determined.
+        """
+        manager = self._opened()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is None:
+            return Verdict.ABORT, f"{self._name} has no open branch {branch.xid}", True
+        async with open_branch.lock:
             try:
-                return await work.commit_one_phase(opened.finisher)
+                return await open_branch.commit_one_phase(manager.finisher)
             finally:
-                opened.drop(work)
+                manager.drop(open_branch)
 
     async def rollback(self, branch: Branch) -> Ending:
-        """See `Participant.rollback`. Raises `DatabaseUnavailable` while a PREPARE may yet land."""
-        opened = self._opened()
-        work = opened.by_branch.get(branch.id)
-        if work is not None:
-            async with work.lock:
-                if work.in_doubt is not None:
-                    work.lose("its PREPARE was given up")
-                    opened.drop(work)
-                elif opened.by_branch.get(branch.id) is work:
+        """Roll back an open or prepared branch; see `Participant.rollback`.
+
+        Args:
+            branch: The branch to roll back.
+
+        Returns:
+            The branch outcome, which may be heuristic.
+
+        Raises:
+            DatabaseUnavailable: The call should be retried, for example because a PREPARE may still
+                take effect.
+        """
+        manager = self._opened()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is not None:
+            async with open_branch.lock:
+                if open_branch.in_doubt is not None:
+                    open_branch.lose("its PREPARE was abandoned")
+                    manager.drop(open_branch)
+                elif manager.by_branch.get(branch.id) is open_branch:
                     try:
-                        await work.roll_back()
+                        await open_branch.roll_back()
                         return FINISHED
                     finally:
-                        opened.drop(work)
-        ending = await opened.finisher.roll_back(branch, opened.in_doubt.get(branch.id))
-        opened.forget(branch.id)
+                        manager.drop(open_branch)
+        ending = await manager.finisher.roll_back(branch, manager.in_doubt.get(branch.id))
+        manager.forget(branch.id)
         return ending
 
     async def recover(self) -> Collection[Branch]:
-        """The prepared branches of our log in this database, without their tokens."""
+        """List the prepared branches of the coordinator's decision log in this database.
+
+        Returns:
+            The branches, without their tokens.
+
+        Raises:
+            DatabaseUnavailable: The server is unreachable or is a standby.
+        """
         return await self._opened().recover()
 
     async def read_clock(self) -> int:
-        """See `ClockSource.read_clock`."""
+        """Read the server's clock.
+
+        Returns:
+            Milliseconds since the Unix epoch.
+
+        Raises:
+            DatabaseUnavailable: The server did not respond.
+        """
         query = b"SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
         reply = await self._opened().finisher.ask(query)
         if not reply.succeeded:
@@ -391,20 +572,48 @@ class PostgreSQL:
         return int(reply.rows[0][0] or 0)
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """See `Remembering.recall`."""
+        """Merge the stored incarnation history with this process's; see `Remembering.recall`.
+
+        Args:
+            known: The history stored in the decision log.
+
+        Returns:
+            The history to store, and True if a restore from an older copy was just detected.
+        """
         return self._opened().finisher.lives.recall(known)
 
     def has_lost(self, branch: Branch) -> bool:
-        """See `Remembering.has_lost`."""
+        """Check whether a restore has lost a branch; see `Remembering.has_lost`.
+
+        Args:
+            branch: A branch that was prepared here.
+
+        Returns:
+            True if the server, as last seen, provably never had the branch.
+        """
         token = BranchToken.decode(branch.token)
         return token is not None and self._opened().finisher.lives.lost(token)
 
     def timeline(self) -> int:
-        """See `Promotable.timeline`."""
+        """Return the server's WAL timeline.
+
+        Returns:
+            The timeline last seen, or 0 if it is unknown.
+        """
         return self._opened().finisher.lives.timeline
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
-        """See `Promotable.find_lost`."""
+        """Find the commits that were lost in a promotion; see `Promotable.find_lost`.
+
+        Args:
+            branches: Committed branches, with their tokens.
+
+        Returns:
+            The branches that the current timeline lacks.
+
+        Raises:
+            DatabaseUnavailable: The server did not respond.
+        """
         return await self._opened().finisher.find_lost(branches)
 
     def __repr__(self) -> str:
@@ -412,21 +621,55 @@ class PostgreSQL:
         return f"<PostgreSQL {self._name!r} {self._source.location} {state}>"
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """See `Checkable.check`."""
-        neighbours = (each for each in self.neighbours.all if each is not self.neighbours)
-        beside = [each.pool_size for each in neighbours]
-        return await inspect(self._source, self._pool_size, self._begin, log, settings, beside)
+        """Inspect the server's configuration for `syncpoint check`.
+
+        Args:
+            log: The decision log's identifier, if known.
+            settings: The coordinator's settings.
+
+        Returns:
+            The findings. A connection failure is reported as a finding.
+        """
+        neighbours = (
+            neighbour for neighbour in self.neighbours.all if neighbour is not self.neighbours
+        )
+        other_pool_sizes = [neighbour.pool_size for neighbour in neighbours]
+        return await inspect(
+            self._source, self._pool_size, self._begin, log, settings, other_pool_sizes
+        )
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """See `TellsWaits.waits_of`."""
+        """Describe what a transaction's running statements are waiting for.
+
+        Args:
+            transaction: The transaction's identifier.
+            seconds: Time limit for querying the server.
+
+        Returns:
+            One sentence for each running statement.
+        """
         return () if self._open is None else await self._open.waits_of(transaction, seconds)
 
     async def waiting(self, branches: Collection[Branch]) -> Sequence[Waiter]:
-        """See `ShowsWaiters.waiting`."""
+        """List the sessions that are blocked by prepared branches.
+
+        Args:
+            branches: The prepared branches.
+
+        Returns:
+            The blocked sessions, longest wait first.
+
+        Raises:
+            DatabaseUnavailable: The server could not be queried.
+        """
         return await who_waits(self._name, self._source, branches)
 
     def role_sql(self) -> str:
-        """See `Checkable.role_sql`."""
+        """Build the SQL that `syncpoint check --role-sql` prints.
+
+        Returns:
+            A script that creates a role with the privileges that this participant needs.
+        """
         return role_sql(self._name, self._source.location)
 
     def _opened(self) -> OpenedPostgreSQL:
@@ -443,11 +686,12 @@ class PostgreSQL:
         return self._open
 
 
-def _milliseconds(name: str, what: str, seconds: float | None) -> int | None:
+def _milliseconds(name: str, parameter: str, seconds: float | None) -> int | None:
     if seconds is None:
         return None
     if not isinstance(seconds, int | float) or not 0 < seconds <= 86_400:
         raise ConfigurationError(
-            f"participant {name!r}: {what} is a number of seconds up to a day, not {seconds!r}"
+            f"participant {name!r}: {parameter} must be a number of seconds up to a day, not "
+            f"{seconds!r}"
         )
     return max(1, round(seconds * 1000))

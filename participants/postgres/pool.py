@@ -1,8 +1,7 @@
-"""A bounded set of server connections, opened when needed and reused last in, first out.
+"""A bounded LIFO pool of server connections, opened on demand.
 
-It has no workers: who waits gets the next connection that is released or opened, a wait ends at the
-caller's deadline, and a connection that is not clean is closed instead of being reused. So is one
-that nobody has needed for a while.
+A waiter gets the next connection that is released or opened, or times out at its own deadline.
+Connections that are not clean, or that stay idle too long, are closed.
 """
 
 from __future__ import annotations
@@ -23,13 +22,14 @@ from syncpoint.participants.postgres.room import Room
 
 CLOSED = "the pool is closed"
 IDLE_SECONDS = 60.0
-"""So long a connection is kept that nobody needs."""
+"""Seconds after which an unused connection is closed."""
 
 IDLE_SECONDS_OF_POOLER = 1.0
 IDLE_SECONDS_OF_FULL_POOLER = 0.1
 LIFE_SECONDS_OF_POOLER = 2.0
-"""One that a pooler lends for the whole session is given back soon, since others wait for it there:
-after such a time without use, and after such a time in all."""
+"""A session-mode pooler dedicates a backend to each connection while other clients wait. Behind a
+pooler, connections therefore have a short idle timeout and a short lifetime.
+"""
 
 LOOK_SECONDS_LEAST = 0.01
 
@@ -37,9 +37,9 @@ Open = Callable[[], Awaitable[ServerConnection]]
 
 
 class Pool:
-    """At most `size` connections at a time, on one event loop, and those for nested work.
+    """Pool of at most `size` connections, plus overflow for nested transactions.
 
-    `kept` of them stay open, however long nobody needs them.
+    Bound to one event loop. `min_idle` connections are exempt from the idle timeout.
     """
 
     login_role = b"RESET ROLE"
@@ -55,7 +55,7 @@ class Pool:
         self.size = size
         self.room = Room(size)
         self.is_lent = False
-        """A pooler lends the connections, to other processes as well."""
+        """True if the connections go to a pooler that other processes share."""
         self._open_connection = open_connection
         self._given_idle_seconds = idle_seconds
         self._kept = kept
@@ -65,55 +65,58 @@ class Pool:
         self._beyond: set[ServerConnection] = set()
         self._line: Line[str] = Line(undo=lambda _: self._give_slot())
         self._hungry: dict[asyncio.Future[ServerConnection], None] = {}
-        """Who has a slot and no connection, in order; also those that were refused just now."""
+        """Callers that have a slot but no connection, in order; includes those just failed."""
         self._openings: dict[asyncio.Task[None], None] = {}
-        """Those that somebody may still wait for; `_tasks` has the stopped ones as well."""
+        """Connection attempts that a waiter may still need; `_tasks` also has cancelled ones."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
     def lend(self) -> None:
-        """From now on the connections are those of a pooler, which others wait for as well."""
+        """Use short timeouts and a slow start, because other processes share the pooler."""
         self.is_lent = True
         self.room.begin_slowly()
 
-    async def acquire(self, until: float, *, nested: bool = False) -> ServerConnection:
-        """An idle connection, which may turn out to be dead, or a new one.
+    async def acquire(self, deadline: float, *, nested: bool = False) -> ServerConnection:
+        """Return an idle connection, which may turn out to be dead, or a new one.
 
-        Raises `TimeoutError` when none was free `until` then, in seconds of the loop's clock, and
-        what opening one raises. A `nested` one never waits for others, who may wait for its caller:
-        if need be it is one beyond the size, and closed when it is released.
+        A `nested` request never waits for other holders, who may be waiting for its caller. If the
+        pool is full it gets an overflow connection, which is closed on release. Connection errors
+        propagate.
+
+        Raises:
+            TimeoutError: No connection was free by the loop time `deadline`.
         """
         if nested and self._must_queue and not self._closed:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 connection = await self._open_connection()
             self._beyond.add(connection)
             return connection
-        await self._take_slot(until)
+        await self._take_slot(deadline)
         if self._idle:
             return self._idle.pop()
         try:
-            return await self._next(until)
+            return await self._next(deadline)
         except BaseException:
             self._give_slot()
             raise
 
     @property
     def has_idle(self) -> bool:
-        """`acquire_idle` would return one this very moment."""
+        """True if `acquire_idle` would return a connection."""
         return bool(self._idle) and self._slots > 0 and not self._line.turns
 
     def acquire_idle(self) -> ServerConnection | None:
-        """An idle connection if there is one this very moment; never waits, never opens."""
+        """Return an idle connection or None, without waiting or connecting."""
         if not self.has_idle:
             return None
         self._slots -= 1
         return self._idle.pop()
 
     def adopt(self, connection: ServerConnection) -> None:
-        """Take in a connection that was opened elsewhere, or that nobody uses any more."""
-        for turn in self._waiting():
-            del self._hungry[turn]
-            turn.set_result(connection)
+        """Pass a free connection to the first waiter, or add it to the idle list."""
+        for waiter in self._waiting():
+            del self._hungry[waiter]
+            waiter.set_result(connection)
             return
         if self._closed:
             connection.close()
@@ -124,9 +127,9 @@ class Pool:
             self._watch(self._idle_seconds)
 
     async def replace(self, dead: ServerConnection) -> ServerConnection:
-        """A new connection in the place of a dead one; all idle ones are as old and are closed.
+        """Replace a dead connection, and close the idle ones, which are probably dead too.
 
-        Raises what opening one raises; `dead` is then still to be released.
+        If connecting fails, the caller must still release `dead`.
         """
         dead.close()
         self._close_idle()
@@ -137,9 +140,9 @@ class Pool:
         return fresh
 
     def release(self, connection: ServerConnection) -> None:
-        """Give it back: it is kept if it is clean, else closed.
+        """Return a connection to the pool, or close it if it is not clean.
 
-        When it was found dead the idle ones, which are as old, are closed as well.
+        If it was found dead, the idle connections are closed too.
         """
         if connection.found_dead:
             self._close_idle()
@@ -154,16 +157,16 @@ class Pool:
         self._give_slot()
 
     def close(self) -> None:
-        """Close the idle ones now, the others as they are released; who waits is refused."""
+        """Close idle connections and fail all waiters; other connections close on release."""
         self._closed = True
         self._close_idle()
         self._line.refuse_all(CLOSED)
-        for turn in self._waiting():
-            turn.set_exception(TimeoutError(CLOSED))
+        for waiter in self._waiting():
+            waiter.set_exception(TimeoutError(CLOSED))
         self._stop_openings()
 
     async def wait_closed(self) -> None:
-        """Until the connections that were being opened at `close` have let go of their sockets."""
+        """Wait until the connection attempts cancelled by `close` have closed their sockets."""
         if self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -175,33 +178,35 @@ class Pool:
     def _idle_seconds(self) -> float:
         if not self.is_lent:
             return self._given_idle_seconds
-        soon = IDLE_SECONDS_OF_FULL_POOLER if self.room.is_silent else IDLE_SECONDS_OF_POOLER
-        return min(soon, self._given_idle_seconds)
+        pooler_timeout = (
+            IDLE_SECONDS_OF_FULL_POOLER if self.room.is_silent else IDLE_SECONDS_OF_POOLER
+        )
+        return min(pooler_timeout, self._given_idle_seconds)
 
     def _is_due(self, connection: ServerConnection) -> bool:
         return self.is_lent and monotonic() - connection.born > LIFE_SECONDS_OF_POOLER
 
-    # Who waits for a connection.
+    # Waiting for a connection.
 
-    async def _next(self, until: float) -> ServerConnection:
-        """The next one that is released or opened, whichever comes first."""
-        turn: asyncio.Future[ServerConnection] = asyncio.get_running_loop().create_future()
-        self._hungry[turn] = None
+    async def _next(self, deadline: float) -> ServerConnection:
+        """Return the next connection that is released or opened."""
+        waiter: asyncio.Future[ServerConnection] = asyncio.get_running_loop().create_future()
+        self._hungry[waiter] = None
         self._open_enough()
         try:
-            async with asyncio.timeout_at(until):
-                return await turn
+            async with asyncio.timeout_at(deadline):
+                return await waiter
         except BaseException:
-            if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self.adopt(turn.result())  # it came in the moment of giving up
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+                self.adopt(waiter.result())  # it arrived just as the wait ended
             if not self.is_lent:
                 self._stop_openings()
             raise
         finally:
-            self._hungry.pop(turn, None)
+            self._hungry.pop(waiter, None)
 
     def _open_enough(self) -> None:
-        """One opening for each who waits; whoever is the first then gets what it opens."""
+        """Start one connection attempt per waiter; each result goes to the first waiter."""
         while len(self._openings) < len(self._waiting()):
             opening = asyncio.get_running_loop().create_task(self._open())
             self._openings[opening] = None
@@ -213,9 +218,9 @@ class Pool:
         self._openings.pop(opening, None)
 
     def _stop_openings(self) -> None:
-        """Those that nobody waits for, the oldest first.
+        """Cancel the connection attempts that no waiter needs, oldest first.
 
-        A server that was away may answer none of them for long: the next one asks it anew.
+        Attempts started during an outage may hang for long, so the next waiter starts a new one.
         """
         unneeded = max(len(self._openings) - len(self._waiting()), 0)
         for opening in list(self._openings)[:unneeded]:
@@ -234,7 +239,7 @@ class Pool:
         if not isinstance(opened, Exception):
             self.adopt(opened)
         elif self.is_lent and isinstance(opened, Silence):
-            self._open_enough()  # the pooler had none so far
+            self._open_enough()  # the pooler had no backend yet
         else:
             if isinstance(opened, psycopg.OperationalError) and is_full(str(opened)):
                 self.room.refused(self._connected())
@@ -243,12 +248,12 @@ class Pool:
                 waiting[-1].set_exception(opened)
 
     def _waiting(self) -> list[asyncio.Future[ServerConnection]]:
-        return [turn for turn in self._hungry if not turn.done()]
+        return [waiter for waiter in self._hungry if not waiter.done()]
 
     def _connected(self) -> int:
         return self.size - self._slots - len(self._hungry) + len(self._idle)
 
-    # Idle ones.
+    # Idle connections.
 
     def _watch(self, seconds: float) -> None:
         loop = asyncio.get_running_loop()
@@ -261,8 +266,8 @@ class Pool:
         while self._has_spare and now - self._idle[0].idle_since >= self._idle_seconds:
             self._idle.pop(0).close()
         if self._has_spare:
-            left = self._idle[0].idle_since + self._idle_seconds - now
-            self._watch(max(left, LOOK_SECONDS_LEAST))
+            remaining = self._idle[0].idle_since + self._idle_seconds - now
+            self._watch(max(remaining, LOOK_SECONDS_LEAST))
 
     @property
     def _has_spare(self) -> bool:
@@ -274,11 +279,11 @@ class Pool:
 
     # Slots.
 
-    async def _take_slot(self, until: float) -> None:
+    async def _take_slot(self, deadline: float) -> None:
         if self._closed:
             raise TimeoutError(CLOSED)
         if self._must_queue:
-            await self._line.wait("a slot", until, lambda: "no connection came free")
+            await self._line.wait("a slot", deadline, lambda: "no connection came free")
         else:
             self._slots -= 1
 

@@ -1,4 +1,4 @@
-"""What people are told where a pooler, such as pgbouncer, has no connection for a transaction."""
+"""Error messages and hints for an exhausted pooler, such as PgBouncer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PERHAPS = (
 
 
 def no_connection(participant: str, used: int, holders: str) -> str:
-    """Why a transaction aborts; `used` are the connections that this process has."""
+    """Explain a connection timeout; `used` is the number of connections this process holds."""
     return (
         f"the pooler in front of {participant} gave no connection in time; this process uses "
         f"{used} of its connections just now, for {holders}. Fix: {MORE_ROOM}; or make the "
@@ -23,5 +23,5 @@ def no_connection(participant: str, used: int, holders: str) -> str:
 
 
 def more_room(message: str) -> str:
-    """The fix for what a full pooler has said."""
+    """Return the fix for a pooler's error message."""
     return MORE_CLIENTS if "max_client_conn" in message else MORE_ROOM

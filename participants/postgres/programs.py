@@ -1,8 +1,7 @@
-"""Where the programs of a PostgreSQL server come from, and whom they run as.
+"""Locate or install the PostgreSQL binaries for the embedded server.
 
-For demonstrations and tests: they are installed from conda-forge, once for each major version. What
-Debian or its like has installed serves where that cannot be reached. `SYNCPOINT_POSTGRESQL_18`, or
-with another version, names the `bin` folder of an installation to use instead.
+Each major version is installed once from conda-forge. If that is unreachable, a Debian-style system
+installation is used. `SYNCPOINT_POSTGRESQL_<major>` names a `bin` directory to use instead.
 """
 
 from __future__ import annotations
@@ -21,59 +20,61 @@ from syncpoint.coordinator.runtime.files import cache_folder, tell_progress
 NEWEST = 18
 OLDEST = 13
 _PACKAGED = Path("/usr/lib/postgresql")
-# Where the cache of root is, who lets nobody into his own.
+# Used under root, whose home directory the server's user cannot enter.
 _CACHE_OF_ROOT = Path("/var/cache/syncpoint")
 
 
 def find_programs(major: int | None = None) -> Path:
-    """The folder with `initdb` and `postgres` of that major version, which `server_user` may enter.
+    """Return a directory with `initdb` and `postgres` that the server's user can access.
 
-    Without a version it is `NEWEST`, or whatever this machine has where that cannot be had. Raises
-    `ConfigurationError` with the reason and the way out.
+    Without `major`, use `NEWEST_MAJOR`, or an installed version if that is unavailable.
+
+    Raises:
+        ConfigurationError: No suitable binaries are available.
     """
-    wanted = major or NEWEST
-    variable = f"SYNCPOINT_POSTGRESQL_{wanted}"
-    if named := os.environ.get(variable):
-        if not _can_run(Path(named)):
+    version = major or NEWEST
+    variable = f"SYNCPOINT_POSTGRESQL_{version}"
+    if override := os.environ.get(variable):
+        if not _can_run(Path(override)):
             raise ConfigurationError(
-                f"{variable} is {named!r}, where no program `postgres` is that "
+                f"{variable} is {override!r}, which has no `postgres` program that "
                 f"{'the user `nobody`' if server_user() else 'you'} may run"
             )
-        return Path(named)
+        return Path(override)
     try:
-        return conda.installed("postgresql", str(wanted), _cache()) / "bin"
+        return conda.installed("postgresql", str(version), _cache()) / "bin"
     except ConfigurationError as error:
         if (packaged := _packaged(major)) is None:
             raise ConfigurationError(
-                f"no PostgreSQL {wanted} can be had here: {error}. Let this machine reach "
-                f"{conda.CHANNEL} once, or name the bin folder of an installation in {variable}"
+                f"PostgreSQL {version} is not available: {error}. Let this machine reach "
+                f"{conda.CHANNEL} once, or set {variable} to the bin directory of an installation"
             ) from error
         tell_progress(f"using the PostgreSQL of {packaged}, since {error}")
         return packaged
 
 
-def major_of(programs: Path) -> int:
-    """18 for `postgres (PostgreSQL) 18.6`."""
-    postgres = programs / "postgres"
+def major_of(bin_dir: Path) -> int:
+    """Return the major version of the binaries: 18 for `postgres (PostgreSQL) 18.6`."""
+    postgres = bin_dir / "postgres"
     finished = subprocess.run([postgres, "--version"], capture_output=True, text=True, check=False)
-    found = re.search(r"\) (\d+)", finished.stdout)
-    if found is None:
+    match = re.search(r"\) (\d+)", finished.stdout)
+    if match is None:
         raise ConfigurationError(f"{postgres} does not run: {one_line(finished.stderr)}")
-    return int(found.group(1))
+    return int(match.group(1))
 
 
 def server_user() -> int | None:
-    """Whom the server runs as: the caller, but `nobody` when that is root, whom it refuses."""
+    """Return the uid of `nobody` under root, or None to run the server as the current user."""
     return pwd.getpwnam("nobody").pw_uid if os.getuid() == 0 else None
 
 
 def server_can_reach(path: Path) -> bool:
-    """Whether the server's user may enter every folder on the way, and read the last."""
+    """Return True if the server's user can traverse the path and read its last component."""
     return server_user() is None or anyone_can_reach(path)
 
 
 def anyone_can_reach(path: Path) -> bool:
-    """Whether the permissions let a stranger do so."""
+    """Return True if every user can traverse the path and read its last component."""
     resolved = path.resolve()
     if not resolved.stat().st_mode & stat.S_IROTH:
         return False
@@ -81,29 +82,29 @@ def anyone_can_reach(path: Path) -> bool:
 
 
 def _cache() -> Path:
-    """One that the server's user can enter: the programs know by name where their files are."""
-    folder = cache_folder()
-    if server_can_reach(folder):
-        return folder
+    """Return a cache directory that the server's user can enter; binaries embed their paths."""
+    directory = cache_folder()
+    if server_can_reach(directory):
+        return directory
     try:
         _CACHE_OF_ROOT.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigurationError(
-            f"the user `nobody`, whom the server runs as, cannot enter {folder}, and "
-            f"{_CACHE_OF_ROOT} cannot be made: {error.strerror}: set XDG_CACHE_HOME to a folder "
-            "that everybody may enter"
+            f"the user `nobody`, as which the server runs, cannot enter {directory}, and "
+            f"{_CACHE_OF_ROOT} cannot be created: {error.strerror}: set XDG_CACHE_HOME to a "
+            "world-accessible directory"
         ) from error
     return _CACHE_OF_ROOT
 
 
 def _packaged(major: int | None) -> Path | None:
-    """Of that version, or of the newest there is that can do what is needed."""
-    versions = [int(each.name) for each in _PACKAGED.glob("*") if each.name.isdigit()]
-    fitting = [each for each in versions if each == major or (major is None and each >= OLDEST)]
-    folders = [_PACKAGED / str(version) / "bin" for version in sorted(fitting, reverse=True)]
-    return next(filter(_can_run, folders), None)
+    """Return the system's `bin` directory for `major`, or for the newest supported version."""
+    installed = [int(path.name) for path in _PACKAGED.glob("*") if path.name.isdigit()]
+    suitable = [v for v in installed if v == major or (major is None and v >= OLDEST)]
+    directories = [_PACKAGED / str(v) / "bin" for v in sorted(suitable, reverse=True)]
+    return next(filter(_can_run, directories), None)
 
 
-def _can_run(programs: Path) -> bool:
-    postgres = programs / "postgres"
+def _can_run(bin_dir: Path) -> bool:
+    postgres = bin_dir / "postgres"
     return postgres.exists() and server_can_reach(postgres)

@@ -2,14 +2,16 @@
 
 Two optimizations need them:
 
-- `Connection._prepared`, with `clear()` and `_to_flush`, lets prepared statements outlive a lease.
+- `Connection._prepared`, with `clear()` and `_to_flush`, shares prepared statements between
+  transactions.
 - The argument names of psycopg's generators identify the statement that an exchange sends.
 
 `verify` exercises them on the first connection of the process. On a mismatch it logs one warning,
-and leases stop preparing statements and always take the thorough session reset.
+and managed connections stop preparing statements and always take the thorough session reset.
 
-Leases also need every exchange to pass through `Connection.wait`, under `Connection.lock`. psycopg
-has no other hook that sees all cursors, so `verify` rejects a version without them.
+Managed connections also need every exchange to pass through `Connection.wait`, under
+`Connection.lock`. psycopg has no other hook that sees all cursors, so `verify` rejects a version
+without them.
 """
 
 from __future__ import annotations
@@ -143,7 +145,7 @@ async def verify(session: ProbedSession) -> None:
     """Check the installed psycopg on an idle session, unless the process has a result already.
 
     Raises:
-        ConfigurationError: This psycopg version cannot support leases at all.
+        ConfigurationError: This psycopg version cannot support managed connections.
         psycopg.OperationalError: The session failed. The next session repeats the check.
     """
     global is_verified, mismatch
@@ -153,7 +155,7 @@ async def verify(session: ProbedSession) -> None:
     try:
         _check_descriptions(exchanges)
         if session.is_pooled and session.raw.prepare_threshold is None:
-            return  # the pooler may not support prepared statements, and leases prepare none
+            return  # the pooler may not support prepared statements, and none are used
         await _check_statement_cache(session)
     except psycopg.OperationalError:
         raise
@@ -212,7 +214,7 @@ def _check_descriptions(exchanges: list[tuple[Any, Any, Any, bool]]) -> None:
 
 
 async def _check_statement_cache(session: ProbedSession) -> None:
-    """A statement must be prepared once for two leases, and again after it was forgotten."""
+    """Check that two connection objects share a prepared statement until it is discarded."""
     raw = session.raw
     threshold, maximum = raw.prepare_threshold, raw.prepared_max
     raw.prepare_threshold, raw.prepared_max = 0, None
@@ -237,14 +239,14 @@ async def _check_statement_cache(session: ProbedSession) -> None:
 
 
 async def _run_probe(raw: Any, run: Callable[[PQGen[Any]], Awaitable[Any]]) -> int:
-    """Execute the probe as a new lease would; return how often the session has it prepared."""
-    lease: Any = AsyncConnection(raw.pgconn)
+    """Run the probe on a new connection object; return how often the session has it prepared."""
+    connection: Any = AsyncConnection(raw.pgconn)
     try:
-        lease.wait = lambda exchange, *_, **__: run(exchange)
-        await lease.set_autocommit(True)
-        share_prepared_statements(raw, lease)
-        await lease.execute(_PROBE)
-        cursor = await lease.execute(_COUNT_PROBES, (_PROBE,), prepare=False)
+        connection.wait = lambda exchange, *_, **__: run(exchange)
+        await connection.set_autocommit(True)
+        share_prepared_statements(raw, connection)
+        await connection.execute(_PROBE)
+        cursor = await connection.execute(_COUNT_PROBES, (_PROBE,), prepare=False)
         return int((await cursor.fetchone())[0])
     finally:
-        lease.pgconn = closed_pgconn()  # or psycopg warns of a connection left open
+        connection.pgconn = closed_pgconn()  # or psycopg warns of a connection left open

@@ -1,8 +1,8 @@
-"""Keeps the objects of a session readable once its transaction has ended.
+"""Keep a session's objects readable after its transaction has ended.
 
-A commit expires them, and the next read of an attribute asks the database. Where nobody can ask, as
-outside of `await` or when the session is closed, a function would commit and its caller then fail.
-Frameworks that make an answer of what an object has would send an empty one.
+A commit normally expires them, and the next attribute access queries the database. That fails
+outside `await` or on a closed session, so the caller of a function that committed would get an
+error. Frameworks that serialize only loaded attributes would send an empty response.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ ROWS_AT_ONCE = 1000
 
 
 def load_what_the_server_has_set(session: Session, connection: Connection) -> None:
-    """Read what a flush has left to the next access, such as `onupdate=func.now()`."""
-    found: dict[Mapper[Any], list[InstanceState[Any]]] = {}
+    """Load attributes that a flush has expired, such as those with `onupdate=func.now()`."""
+    by_mapper: dict[Mapper[Any], list[InstanceState[Any]]] = {}
     for state in _states(session):
         if state.expired_attributes and not state.expired:
-            found.setdefault(state.mapper, []).append(state)
-    for mapper, states in found.items():
+            by_mapper.setdefault(state.mapper, []).append(state)
+    for mapper, states in by_mapper.items():
         for start in range(0, len(states), ROWS_AT_ONCE):
             _load(mapper, states[start : start + ROWS_AT_ONCE], connection)
 
@@ -33,9 +33,9 @@ def load_what_the_server_has_set(session: Session, connection: Connection) -> No
 def _load(mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Connection) -> None:
     names = set().union(*(state.expired_attributes for state in states))
     columns = {
-        each.key: each.columns[0]
-        for each in mapper.column_attrs
-        if each.key in names and isinstance(each, ColumnProperty) and _is_plain(each)
+        attribute.key: attribute.columns[0]
+        for attribute in mapper.column_attrs
+        if attribute.key in names and isinstance(attribute, ColumnProperty) and _is_plain(attribute)
     }
     if not columns:
         return
@@ -54,12 +54,14 @@ def _is_plain(attribute: ColumnProperty[Any]) -> bool:
 
 
 def is_read_without_asking(session: Session) -> bool:
-    """Whether answers are made of what its objects have: those of SQLModel are never loaded."""
-    return any(hasattr(each, "__pydantic_serializer__") for each in session.identity_map.values())
+    """Return True if the session has SQLModel objects, whose serializer never lazy-loads."""
+    return any(
+        hasattr(instance, "__pydantic_serializer__") for instance in session.identity_map.values()
+    )
 
 
 def commit_readable(session: Session) -> None:
-    """Commit, and let the objects have what they have until the session is used again."""
+    """Commit, and defer the expiry of objects until the session is next used."""
     expires = session.expire_on_commit
     session.expire_on_commit = False
     try:
@@ -74,19 +76,19 @@ def commit_readable(session: Session) -> None:
 
 
 def read_anew(session: Session, *_: object) -> None:
-    """Others may have changed the objects since the commit."""
-    kept = _kept.get(session)
-    if not kept:
+    """Expire the objects that the last commit left loaded, since they may be stale."""
+    deferred = _kept.get(session)
+    if not deferred:
         return
     vars(session).pop("get", None)
     _kept[session] = []
-    for state in kept:
+    for state in deferred:
         if state.session is session and not state.modified:
             session.expire(state.obj())
 
 
 def _get(session: Session, *args: Any, **options: Any) -> Any:
-    """It begins no transaction where the session knows the object."""
+    """Replace `Session.get`, which fires no `after_begin` for an object that it has cached."""
     read_anew(session)
     return session.get(*args, **options)
 

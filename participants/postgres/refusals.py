@@ -1,8 +1,8 @@
-"""What PostgreSQL cannot prepare, and the way out of each case: pure.
+"""Hints for work that PostgreSQL cannot prepare. No I/O.
 
-A short transaction over this database alone commits without PREPARE, so the same work succeeds
-there. A trigger, a function or a library may have done it unseen. `docs/transactions.md` has the
-whole list.
+A short transaction on this database alone commits without PREPARE, so the same work succeeds there.
+A trigger, function or library may have done the work without the user's knowledge.
+`docs/transactions.md` lists all cases.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ _LOCKED_TWICE = (
 
 
 def remedy(reply: Reply) -> str:
-    """How to do in another way what the server refuses to prepare; empty for any other answer.
+    """Return a workaround if the server refused to prepare, or an empty string.
 
-    The function of the server that refuses tells the case in every language. One function has two
-    cases, which only its words tell apart.
+    The server function that raised the error identifies the case in any locale. Only
+    `PrepareTransaction` has two cases, which need the message text.
     """
-    words = reply.message.lower()
+    message = reply.message.lower()
     if reply.sqlstate != "0A000" and not reply.sqlstate.startswith("HV"):
         return ""
     if reply.raised_in in _BY_FUNCTION:
         return _BY_FUNCTION[reply.raised_in]
     if reply.raised_in == "PrepareTransaction":
-        if "temporary" in words:
+        if "temporary" in message:
             return _TEMPORARY
-        return _SNAPSHOT if "exported snapshot" in words else f"{_TEMPORARY}; or {_SNAPSHOT}"
+        return _SNAPSHOT if "exported snapshot" in message else f"{_TEMPORARY}; or {_SNAPSHOT}"
     if reply.raised_in in ("AtPrepare_Locks", "CheckForSessionAndXactLocks"):
         return _LOCKED_TWICE
-    # Extensions refuse in words of their own, in which the name of the command stays as it is.
-    is_of_users = reply.raised_in.startswith("exec_stmt_")
-    return _ALONE if "prepare" in words and not is_of_users else ""
+    # Extensions have their own messages, but never translate the command name.
+    is_user_error = reply.raised_in.startswith("exec_stmt_")
+    return _ALONE if "prepare" in message and not is_user_error else ""

@@ -1,9 +1,8 @@
-"""How an answer of PostgreSQL is read: pure data and pure functions, no I/O.
+"""Classify PostgreSQL's responses to protocol statements. No I/O.
 
-`Reply` is what one statement of the protocol was answered; `read_prepare` and `read_finish` say
-what it means. The tables are those of PostgreSQL's documentation and of trials against live
-servers: a SQLSTATE alone is never a yes, only the command tag is; and an answer that was lost, or
-that came with the loss of the connection, is in doubt whatever it says.
+The tables come from PostgreSQL's documentation and from experiments on live servers. Only a command
+tag confirms success, never a SQLSTATE alone. A response that was lost, or that arrived as the
+connection was lost, is in doubt whatever it says.
 """
 
 from __future__ import annotations
@@ -16,24 +15,26 @@ from syncpoint.coordinator.errors import TransactionError
 
 
 class DatabaseUnavailable(TransactionError):
-    """The server did not answer, or cannot answer now: the same call may be repeated soon.
+    """The PostgreSQL server is unreachable or temporarily cannot respond; retry the call.
 
-    A mistake in the setup, which a person has to mend first, is a `ConfigurationError`.
+    A setup problem that an operator must fix raises `ConfigurationError` instead.
     """
 
 
 class Silence(DatabaseUnavailable):
-    """It lets connections in and answers nothing, as a pooler without a free one does."""
+    """The server accepts connections but does not respond, like an exhausted pooler."""
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The answer to one statement, or the lack of one.
+    """The server's response to one message, or the lack of a response.
 
-    `rows` are those of the first statement in it that gave any, `tag` is the last one's.
-    `connected` is False when the connection was lost, before the answer or with it.
-    `replication_unconfirmed`: it was done here, but no synchronous standby has confirmed it.
-    `raised_in` is the function of the server that raised the error, whose words may be translated,
-    and `table` the one that it is about, with its schema.
+    Attributes:
+        tag: The command tag of the last statement.
+        rows: The rows of the first statement that returned any.
+        connected: False if the connection was lost before or with the response.
+        replication_unconfirmed: It took effect locally, but no synchronous standby confirmed it.
+        raised_in: The server function that raised the error; unlike `message`, never translated.
+        table: The schema-qualified table to which the error refers.
     """
 
     tag: str = ""
@@ -56,6 +57,8 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Meaning(StrEnum):
+    """The meaning of a response for the commit protocol."""
+
     DONE = "done"
     NO = "no"
     IN_DOUBT = "in doubt"
@@ -73,16 +76,16 @@ DUPLICATE_OBJECT = "42710"
 _SHUTDOWN = {"57P01", "57P02", "57P03"}
 _WARNING = "01000"
 
-# Running the whole transaction again may help: conflicts, exhausted resources, time limits, and
-# whatever a restart or a failover of the server does.
+# Errors after which a retry of the whole transaction may succeed: conflicts, exhausted resources,
+# timeouts, and the effects of a restart or failover.
 _RETRYABLE = {
     "40001", "40P01", "55000", "55P03", "53000", "53100", "53200", "53300",
     "57014", "57P01", "57P02", "57P03", "57P05", "58030", "25P03", "25P04",
 }  # fmt: skip
-# Privileges, the wrong database, a refused login: only a person can change them.
+# Missing privileges, the wrong database or a rejected login, which an operator must fix.
 _CONFIGURATION = {"42501", "0A000", "3D000"}
-# How a server words a refusal at login that lasts until a person acts. libpq passes the text on,
-# and no SQLSTATE; in another language it is read as an outage, which is tried again just the same.
+# Messages of permanent login failures. libpq provides no SQLSTATE for them. In another locale they
+# are treated as an outage, which is also retried.
 _REFUSALS = (
     "password authentication failed", "no pg_hba.conf entry", "pg_hba.conf rejects", "role ",
     "database ", "permission denied",
@@ -99,42 +102,42 @@ _FULL_POOLERS = (
 
 
 def is_retryable(sqlstate: str) -> bool:
-    """Whether running the transaction again may succeed after this error."""
+    """Return True if a retry of the transaction may succeed after this error."""
     return sqlstate in _RETRYABLE or sqlstate.startswith("08")
 
 
 def is_configuration(sqlstate: str) -> bool:
-    """Whether only a person can make the statement succeed."""
+    """Return True if the statement cannot succeed until an operator acts."""
     return sqlstate in _CONFIGURATION or sqlstate.startswith("28")
 
 
 def is_refusal(message: str) -> bool:
-    """Whether a failed login says that only a person can make the next one succeed."""
+    """Return True if a connection error will persist until an operator acts."""
     _, fatal, reason = message.partition("FATAL:")
     return bool(fatal) and reason.strip().startswith(_REFUSALS) and _NOT_YET not in reason
 
 
 def is_full(message: str) -> bool:
-    """Whether a failed login says that there is no room for another session just now (53300)."""
-    return any(each in message for each in _FULL) or is_full_pooler(message)
+    """Return True if a connection error reports a connection limit (SQLSTATE 53300)."""
+    return any(fragment in message for fragment in _FULL) or is_full_pooler(message)
 
 
 def is_full_pooler(message: str) -> bool:
-    """Whether a pooler says that it has no connection, or lets nobody in, just now."""
-    return any(each in message for each in _FULL_POOLERS)
+    """Return True if a pooler reports that it is out of server or client connections."""
+    return any(fragment in message for fragment in _FULL_POOLERS)
 
 
 def is_replication_warning(sqlstate: str, source_file: str) -> bool:
-    """Whether a notice says that the wait for synchronous replication was given up.
+    """Return True if a notice reports that the wait for synchronous replication was cancelled.
 
-    Any warning has the same SQLSTATE, of a trigger for instance, and its words are translated. The
-    file of the server's source that it comes from is the same in all versions and languages.
+    All warnings share one SQLSTATE, and messages are translated. The source file is the same in
+    every version and locale.
     """
     return sqlstate == _WARNING and source_file.endswith("syncrep.c")
 
 
 def read_prepare(reply: Reply) -> Meaning:
-    """To PREPARE TRANSACTION: DONE is a yes, NO a definite no, IN_DOUBT may be prepared."""
+    """Classify the reply to PREPARE TRANSACTION; after IN_DOUBT the branch may be prepared."""
     if not reply.connected or reply.sqlstate in _SHUTDOWN:
         return Meaning.IN_DOUBT
     if reply.sqlstate == DUPLICATE_OBJECT:
@@ -143,12 +146,12 @@ def read_prepare(reply: Reply) -> Meaning:
         return Meaning.NO
     if reply.tag != PREPARED_TAG:
         return Meaning.BUG
-    # Prepared here, but a promoted standby would not know of it: the promise cannot be given.
+    # If unconfirmed, a promoted standby would not have the branch, so it must not vote yes.
     return Meaning.NO if reply.replication_unconfirmed else Meaning.DONE
 
 
 def read_finish(reply: Reply, expected_tag: str) -> Meaning:
-    """To COMMIT PREPARED and ROLLBACK PREPARED. GONE is ambiguous: ask for the xid8's status."""
+    """Classify the reply to COMMIT or ROLLBACK PREPARED; after GONE, check the xid's status."""
     if not reply.connected:
         return Meaning.SOON
     if not reply.sqlstate:
@@ -159,7 +162,7 @@ def read_finish(reply: Reply, expected_tag: str) -> Meaning:
 
 
 def read_commit(reply: Reply) -> Meaning:
-    """To the COMMIT of a branch that was not prepared."""
+    """Classify the reply to the COMMIT of an unprepared branch."""
     if not reply.connected or reply.sqlstate in _SHUTDOWN:
         return Meaning.IN_DOUBT
     if reply.sqlstate or reply.tag == "ROLLBACK":
@@ -168,19 +171,19 @@ def read_commit(reply: Reply) -> Meaning:
 
 
 def is_refusal_elsewhere(reply: Reply) -> bool:
-    """Whether another database, behind a foreign table, has refused to commit, and is rolled back.
+    """Return True if a foreign server rejected the commit and so has rolled back.
 
-    One that was lost may have committed.
+    A foreign server whose connection was lost may have committed.
     """
     lost = reply.sqlstate in _SHUTDOWN or reply.sqlstate.startswith("08")
     return reply.raised_in.startswith("pgfdw_") and not lost
 
 
 class Fate(StrEnum):
-    """What the server says of a transaction number, as `pg_xact_status` words it.
+    """The status of an xid, as `pg_xact_status` reports it.
 
-    LOST is concluded here: the server never had it, and may have given its number to another.
-    So is UNPROVEN: an xid is committed, but it may be that of another transaction.
+    Two values are inferred locally. LOST: the server never had the transaction and may have reused
+    its xid. UNPROVEN: the xid is committed, but may belong to another transaction.
     """
 
     COMMITTED = "committed"
@@ -192,6 +195,6 @@ class Fate(StrEnum):
 
 
 def read_fate(reply: Reply) -> Fate:
-    """UNKNOWN when the number is too old (null), or has not been given out here (22023)."""
+    """Parse `pg_xact_status`; UNKNOWN if the xid is too old (NULL) or unassigned (22023)."""
     value = reply.rows[0][0] if reply.succeeded and reply.rows else None
     return Fate(value) if value in set(Fate) else Fate.UNKNOWN

@@ -1,8 +1,8 @@
-"""How many connections a server has for this process, as far as it has shown.
+"""Estimate how many connections a server or pooler can give this process.
 
-A server without room refuses a connection at once, and with it somebody's transaction. A pooler,
-such as pgbouncer, lets it wait without a word until another process gives one back: there silence
-says the same. Fewer transactions are then let in by the gate, and one more after each pause.
+A full server rejects a connection immediately, which fails a transaction. A full pooler such as
+PgBouncer silently queues it instead, so a slow response means the same. In both cases the limit
+drops, the coordinator admits fewer transactions, and the limit then grows by one per interval.
 """
 
 from __future__ import annotations
@@ -15,66 +15,63 @@ from time import monotonic
 from syncpoint.coordinator.runtime.alarm import alarm_of
 
 ONE_MORE_SECONDS = 2.0
-"""So long after a refusal, and after each further one of these times, one more is tried."""
+"""Seconds per increase of the limit after a rejected connection."""
 
 SILENCE_SECONDS = 0.5
-"""What waits for nothing but a connection of a pooler is answered sooner, if there is one."""
+"""A pooler with a free backend responds within this many seconds."""
 
 ONE_MORE_AFTER_SILENCE = 10.0
-"""There, one too many can make several processes wait for each other."""
+"""Longer, because one connection too many can make several processes wait for each other."""
 
 FIRST_OF_POOLER = 8
-"""Enough to keep a process busy, and two such processes share the 20 that pgbouncer has."""
+"""Enough to keep a process busy; two such processes fit PgBouncer's default pool of 20."""
 
 ONE_MORE_AT_FIRST = 0.5
 
 
 class Room:
-    """For at most `most` connections at a time."""
+    """Adaptive limit on concurrent connections, up to `maximum`."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._known = most
-        """How many there was room for, `_known_at` then; one more is tried after each `_pause`."""
+    def __init__(self, maximum: int) -> None:
+        self._most = maximum
+        self._known = maximum
+        """The limit observed at `_known_at`. It grows by one every `_growth_interval` seconds."""
         self._known_at = 0.0
         self._pause = ONE_MORE_SECONDS
 
     @property
     def at_once(self) -> int:
-        """How many can have a connection at a time; at least one."""
-        more = int((monotonic() - self._known_at) / self._pause)
-        return max(1, min(self._known + more, self._most))
+        """The current number of concurrent connections allowed; at least one."""
+        growth = int((monotonic() - self._known_at) / self._pause)
+        return max(1, min(self._known + growth, self._most))
 
     @property
     def is_silent(self) -> bool:
-        """A pooler had no connection, not long ago."""
+        """True if a pooler recently had no free backend."""
         return self._pause == ONE_MORE_AFTER_SILENCE and self.at_once < self._most
 
     def begin_slowly(self) -> None:
-        """Behind a pooler, whose connections others may have already."""
+        """Start with a low limit, because other processes may already use the pooler."""
         self._is_for(min(self._most, FIRST_OF_POOLER), ONE_MORE_AT_FIRST)
 
-    def refused(self, served: int) -> None:
-        """The server has no more than these connections for this process just now."""
-        self._is_for(served, ONE_MORE_SECONDS)
+    def refused(self, in_use: int) -> None:
+        """Lower the limit to the connections in use, after the server rejected another."""
+        self._is_for(in_use, ONE_MORE_SECONDS)
 
     @contextmanager
-    def expecting(self, served: Callable[[], int]) -> Iterator[None]:
-        """Around a request that a pooler answers as soon as it has a connection for it.
-
-        `served` tells how many have one.
-        """
-        loop, wait = asyncio.get_running_loop(), object()
+    def expecting(self, in_use: Callable[[], int]) -> Iterator[None]:
+        """Lower the limit to `in_use()` if the block's request to a pooler is slow to return."""
+        loop, key = asyncio.get_running_loop(), object()
 
         def silent() -> None:
-            self._is_for(served(), ONE_MORE_AFTER_SILENCE)
+            self._is_for(in_use(), ONE_MORE_AFTER_SILENCE)
 
-        alarm = alarm_of(loop)
-        alarm.set(wait, loop.time() + SILENCE_SECONDS, silent)
+        timer = alarm_of(loop)
+        timer.set(key, loop.time() + SILENCE_SECONDS, silent)
         try:
             yield
         finally:
-            alarm.clear(wait)
+            timer.clear(key)
 
-    def _is_for(self, count: int, pause: float) -> None:
-        self._known, self._known_at, self._pause = count, monotonic(), pause
+    def _is_for(self, count: int, interval: float) -> None:
+        self._known, self._known_at, self._pause = count, monotonic(), interval

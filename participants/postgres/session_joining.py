@@ -1,7 +1,7 @@
-"""Sessions and connections of SQLAlchemy that were made elsewhere, for the length of a transaction.
+"""Enlist caller-owned SQLAlchemy sessions and connections in a global transaction.
 
-Until the outcome is told, the psycopg connection under them is held out of its pool, and the verbs
-that would end the work are refused; afterwards everything is as it was.
+Until the outcome is known, the underlying psycopg connection stays checked out, and methods that
+would end the transaction are rejected. Afterwards the objects are restored.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from syncpoint.participants.postgres.session_views import refusal_of
 from syncpoint.participants.postgres.sessions import dialect_problem, other_database, prepare
 
 OWNER = "SQLAlchemy"
-"""Who rolls the psycopg connection back by itself, while it handles errors."""
+"""Names the framework that rolls the psycopg connection back during its error handling."""
 
 _OPEN = (
     "has an open transaction, whose work so far would not be part of this one: commit it, or "
@@ -49,30 +49,31 @@ _UNSEEN = (
 async def joining(
     candidate: object, transaction: GlobalTransaction
 ) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
-    """Ready an AsyncSession or AsyncConnection for a branch of the transaction.
+    """Set up an AsyncSession or AsyncConnection for a branch, and yield its psycopg connection.
 
-    Yields the psycopg connection under it, on which the block is to begin the branch; leaving it
-    without an exception registers what is to happen around the end, and with one undoes everything.
-    For a candidate that takes part in the transaction already it yields the same and changes
-    nothing. Raises `ConfigurationError` for what can take no part, saying what to do instead, and
-    what SQLAlchemy raises when it has no connection.
+    The block begins the branch. On success the flush and end hooks are registered; on an exception
+    the candidate is restored. A candidate that is already enlisted is left unchanged. SQLAlchemy's
+    connection errors propagate.
+
+    Raises:
+        ConfigurationError: The candidate cannot be enlisted.
     """
     target = _target_of_async(candidate)
-    if (guest := _taking_part(target, transaction)) is not None:
-        yield guest.driver
+    if (enlisted := _taking_part(target, transaction)) is not None:
+        yield enlisted.driver
         return
-    guest = await greenlet_spawn(_guest_of, target, transaction)
+    enlisted = await greenlet_spawn(_guest_of, target, transaction)
     try:
-        yield guest.driver
+        yield enlisted.driver
     except BaseException:
-        await greenlet_spawn(guest.leave)
+        await greenlet_spawn(enlisted.leave)
         raise
 
     async def flush() -> None:
-        await greenlet_spawn(guest.prepare_commit)
+        await greenlet_spawn(enlisted.prepare_commit)
 
     async def end(outcome: Outcome) -> None:
-        await greenlet_spawn(guest.end, outcome)
+        await greenlet_spawn(enlisted.end, outcome)
 
     transaction.before_commit(flush)
     transaction.after_end(end)
@@ -82,24 +83,24 @@ async def joining(
 def joining_blocking(
     candidate: object, transaction: GlobalTransaction
 ) -> Iterator[psycopg.Connection[Any]]:
-    """As `joining`, for a Session or Connection."""
+    """Like `enlist_async`, for a Session or Connection."""
     target = candidate() if isinstance(candidate, scoped_session) else candidate
     if isinstance(target, AsyncSession | AsyncConnection | async_scoped_session):
         raise ConfigurationError(
             f"{type(target).__name__} is asynchronous: enlist it with `await "
             "participant.enlist(...)` in an asynchronous function"
         )
-    if (guest := _taking_part(target, transaction)) is not None:
-        yield guest.driver
+    if (enlisted := _taking_part(target, transaction)) is not None:
+        yield enlisted.driver
         return
-    guest = _guest_of(target, transaction)
+    enlisted = _guest_of(target, transaction)
     try:
-        yield guest.driver
+        yield enlisted.driver
     except BaseException:
-        guest.leave()
+        enlisted.leave()
         raise
-    transaction.before_commit(guest.prepare_commit)
-    transaction.after_end(guest.end)
+    transaction.before_commit(enlisted.prepare_commit)
+    transaction.after_end(enlisted.end)
 
 
 def _target_of_async(candidate: object) -> object:
@@ -123,7 +124,7 @@ def _target_of_async(candidate: object) -> object:
 
 
 class _Guest:
-    """What takes part, with its verbs shadowed. `driver` is the psycopg connection under it."""
+    """An enlisted SQLAlchemy object with shadowed methods; `driver` is its psycopg connection."""
 
     def __init__(
         self,
@@ -139,24 +140,24 @@ class _Guest:
         self._shadowed: list[str] = []
         self._shadow("close", self._close_later)
         self._shadow("invalidate", self._invalidate)
-        for verb in ("commit", "rollback"):
-            self._shadow(verb, _refusing(f"{verb}()", type(target).__name__))
+        for method_name in ("commit", "rollback"):
+            self._shadow(method_name, _refusing(f"{method_name}()", type(target).__name__))
         _guests[target] = self
 
     def leave(self) -> None:
-        """Make the user's object what it was."""
+        """Remove the shadowing methods from the user's object."""
         for name in self._shadowed:
             vars(self._target).pop(name, None)
         self._shadowed.clear()
         _guests.pop(self._target, None)
         if self.driver.closed and not self._connection.closed:
-            self._connection.invalidate()  # or its pool would log that it cannot be rolled back
+            self._connection.invalidate()  # or its pool would log a failed rollback
 
     def prepare_commit(self) -> None:
-        """A connection holds nothing back."""
+        """Do nothing: a connection has nothing to flush."""
 
     def end(self, outcome: Outcome) -> None:
-        """Let SQLAlchemy's books say what the database says; nothing is sent."""
+        """Apply the outcome to SQLAlchemy's state without sending anything."""
         transaction = self._connection.get_transaction()
         try:
             if transaction is not None:
@@ -175,18 +176,18 @@ class _Guest:
         self._shadowed.append(name)
 
     def _close_later(self) -> None:
-        """Leaving the block that made it changes nothing: it is closed after the end."""
+        """Defer `close` until the transaction has ended."""
         self._wants_close = True
 
     def _invalidate(self, exception: BaseException | None = None) -> None:
-        """SQLAlchemy gives a connection up by itself when a statement is cancelled."""
+        """Allow only SQLAlchemy's own invalidation, as after a cancelled statement."""
         if exception is None:
             raise refusal_of("invalidate()", type(self._target).__name__)
         Connection.invalidate(self._connection, exception)
 
 
 class _GuestSession(_Guest):
-    """Works on one connection, which it does not give back to its pool before the end."""
+    """An enlisted session, bound to one connection until the transaction ends."""
 
     def __init__(self, session: Session, transaction: GlobalTransaction) -> None:
         bind = _bind_of(session)
@@ -195,7 +196,7 @@ class _GuestSession(_Guest):
         connection = bind.connect() if isinstance(bind, Engine) else bind
         try:
             if self._is_borrowed and _has_begun(connection):
-                connection.connection.commit()  # what a listener began
+                connection.connection.commit()  # commit a listener's work
             super().__init__(session, connection, transaction)
         except BaseException:
             if self._is_borrowed:
@@ -216,7 +217,7 @@ class _GuestSession(_Guest):
 
     @property
     def _can_ask_later(self) -> bool:
-        """Whoever reads an object then has the database asked for what it lacks."""
+        """True if expired attributes can still be loaded on access after the commit."""
         is_synchronous = isinstance(self.driver, psycopg.Connection)
         return (
             is_synchronous and not self._wants_close and not is_read_without_asking(self._session)
@@ -238,24 +239,24 @@ class _GuestSession(_Guest):
             session.close()
 
     def _get_bind(self, *args: Any, **options: Any) -> Connection:
-        found = self._find(*args, **options)
-        if found.engine.pool is not self._connection.engine.pool:
-            raise other_database(found.engine)
+        bind = self._find(*args, **options)
+        if bind.engine.pool is not self._connection.engine.pool:
+            raise other_database(bind.engine)
         return self._connection
 
 
 _guests: WeakKeyDictionary[Session | Connection, _Guest] = WeakKeyDictionary()
-"""What takes part in a running transaction."""
+"""The objects that are enlisted in an active transaction."""
 
 
 def _taking_part(target: object, transaction: GlobalTransaction) -> _Guest | None:
-    guest = _guests.get(target) if isinstance(target, Session | Connection) else None
-    if guest is not None and guest.transaction is not transaction:
+    enlisted = _guests.get(target) if isinstance(target, Session | Connection) else None
+    if enlisted is not None and enlisted.transaction is not transaction:
         raise TransactionError(
-            f"the {type(target).__name__} takes part in another transaction already: give each one "
-            "of its own"
+            f"the {type(target).__name__} is already enlisted in another transaction: give each "
+            "transaction its own"
         )
-    return guest
+    return enlisted
 
 
 def _guest_of(target: object, transaction: GlobalTransaction) -> _Guest:
@@ -277,7 +278,7 @@ def _bind_of(session: Session) -> Engine | Connection:
         raise ConfigurationError(f"the {type(session).__name__} {_OPEN}")
     if session.twophase:
         raise ConfigurationError(
-            "the session has twophase=True, a two-phase commit of its own: make it without"
+            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
         )
     try:
         bind = session.get_bind()
@@ -297,54 +298,55 @@ def _check_engine(engine: Engine, target: object) -> None:
         raise ConfigurationError(f"the {type(target).__name__} cannot be enlisted: {problem}")
 
 
-def _driver_at_rest(connection: Connection, what: str) -> Any:
-    """The psycopg connection at the bottom, outside any transaction."""
+def _driver_at_rest(connection: Connection, object_name: str) -> Any:
+    """Return the underlying psycopg connection; raise unless it is open and idle."""
     if connection.closed or connection.invalidated:
-        raise ConfigurationError(f"the connection of the {what} is closed: make a new one")
+        raise ConfigurationError(f"the connection of the {object_name} is closed: make a new one")
     driver: Any = connection.connection.driver_connection
     if driver.autocommit:
         raise ConfigurationError(
-            f"the {what} has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
+            f"the {object_name} has isolation level AUTOCOMMIT, so that nothing could be "
+            "rolled back: "
             "enlist one without"
         )
     if _has_begun(connection):
         problem = _OPEN if connection.in_transaction() else _UNSEEN
-        raise ConfigurationError(f"the {what} {problem}")
+        raise ConfigurationError(f"the {object_name} {problem}")
     return driver
 
 
 def _has_begun(connection: Connection) -> bool:
-    """Whether the server has, by whomever it was asked."""
+    """Return True if a transaction is open on the server, even if SQLAlchemy is unaware."""
     driver: Any = connection.connection.driver_connection
     return driver.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
 
 @contextmanager
 def _silent(driver: BaseConnection[Any]) -> Iterator[None]:
-    """While SQLAlchemy does its books nothing is sent, whatever state the connection is in."""
-    own = vars(driver)
-    former = {verb: own.get(verb) for verb in ("commit", "rollback")}
+    """Make the connection's `commit` and `rollback` no-ops for the duration of the block."""
+    attributes = vars(driver)
+    previous = {name: attributes.get(name) for name in ("commit", "rollback")}
 
     async def nothing_async() -> None: ...
 
     def nothing() -> None: ...
 
-    own.update(
+    attributes.update(
         dict.fromkeys(
-            former, nothing_async if isinstance(driver, psycopg.AsyncConnection) else nothing
+            previous, nothing_async if isinstance(driver, psycopg.AsyncConnection) else nothing
         )
     )
     try:
         yield
     finally:
-        for verb, method in former.items():
-            del own[verb]
+        for name, method in previous.items():
+            del attributes[name]
             if method is not None:
-                own[verb] = method
+                attributes[name] = method
 
 
-def _refusing(verb: str, what: str) -> Callable[..., NoReturn]:
+def _refusing(method: str, object_name: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise refusal_of(verb, what)
+        raise refusal_of(method, object_name)
 
     return refuse

@@ -1,8 +1,9 @@
-"""A lease as SQLAlchemy wants to see it: a psycopg connection that came out of a pool.
+"""Present a managed connection to SQLAlchemy as a pooled DBAPI connection.
 
-SQLAlchemy commits, rolls back and closes connections by itself, when a flush fails for instance.
-Here none of that reaches the server: a commit is refused, a rollback condemns the branch, a close
-changes nothing. Statements go to the lease, so that they take turns with the user's own.
+SQLAlchemy commits, rolls back and closes connections on its own, for example when a flush fails.
+None of that reaches the server: a commit raises, a rollback marks the branch rollback-only, and a
+close is ignored. Statements go through the managed connection, so they are serialized with the
+user's own.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ INSTEAD = {
 }
 
 
-def refusal_of(verb: str, what: str = "session") -> TransactionError:
+def refusal_of(method: str, object_name: str = "session") -> TransactionError:
     return TransactionError(
-        f"{verb} on a {what} of a global transaction is not possible: {INSTEAD[verb]}"
+        f"{method} on a {object_name} of a global transaction is not possible: {INSTEAD[method]}"
     )
 
 
 class Proxied(sqlalchemy_compat.UnpooledConnection):
-    """A psycopg connection without a pool. `driver` is what user code finds at the bottom."""
+    """Pool proxy for a psycopg connection that has no pool; `driver` is `driver_connection`."""
 
     def __init__(self, adapted: DBAPIConnection, driver: BaseConnection[Any]) -> None:
         super().__init__()
@@ -59,7 +60,7 @@ class Proxied(sqlalchemy_compat.UnpooledConnection):
 
     @property
     def info(self) -> dict[Any, Any]:
-        """The user's own notes, which end with the transaction."""
+        """The user's per-connection data, which ends with the transaction."""
         return self._info
 
     @property
@@ -85,15 +86,15 @@ class Proxied(sqlalchemy_compat.UnpooledConnection):
 
 
 class ProxiedLease(Proxied):
-    """The lease of a running transaction, until `end` is called."""
+    """Pool proxy for a managed connection, which guards the transaction until `end`."""
 
-    def __init__(self, adapted: DBAPIConnection, lease: AnyLease) -> None:
-        super().__init__(adapted, lease)
-        self._lease = lease
+    def __init__(self, adapted: DBAPIConnection, managed: AnyLease) -> None:
+        super().__init__(adapted, managed)
+        self._lease = managed
         self._is_over = False
 
     def end(self) -> None:
-        """The outcome is known: what SQLAlchemy says now is for its own books."""
+        """Ignore commits and rollbacks from now on: they only update SQLAlchemy's state."""
         self._is_over = True
 
     def commit(self) -> None:
@@ -104,7 +105,7 @@ class ProxiedLease(Proxied):
         self._condemn("rolled back its work")
 
     def close(self) -> None:
-        """It goes back when its transaction ends."""
+        """Do nothing: the connection is released when its transaction ends."""
 
     def detach(self) -> NoReturn:
         raise refusal_of("close()", "connection")
@@ -113,17 +114,17 @@ class ProxiedLease(Proxied):
         super().invalidate(e, soft)
         self._condemn("gave its connection up")
 
-    def _condemn(self, what: str) -> None:
+    def _condemn(self, action: str) -> None:
         if self._is_over:
             return
         error = sys.exc_info()[1]
         cause = error.orig if isinstance(error, DBAPIError) else error
-        why = "" if cause is None else f" after {type(cause).__name__}: {one_line(cause)}"
-        self._lease.condemn(f"SQLAlchemy {what} on {self._lease.terms.participant}{why}")
+        suffix = "" if cause is None else f" after {type(cause).__name__}: {one_line(cause)}"
+        self._lease.condemn(f"SQLAlchemy {action} on {self._lease.terms.participant}{suffix}")
 
 
 class LeasedConnection(sqlalchemy_compat.PinnedConnection):
-    """What `session.connection()` gives: a Connection whose end is not the user's to decide."""
+    """The result of `session.connection()`, which rejects commit, rollback and close."""
 
     def commit(self) -> NoReturn:
         raise refusal_of("commit()", "connection")
@@ -140,24 +141,24 @@ class LeasedConnection(sqlalchemy_compat.PinnedConnection):
         super().invalidate(exception)
 
     def __exit__(self, *_: object) -> None:
-        """Leaving the block changes nothing: the transaction is not over."""
+        """Do nothing: the transaction continues after the block."""
 
     def close_for_good(self) -> None:
         super().close()
 
 
 class _View:
-    """What the dialect uses of a psycopg connection, on a lease."""
+    """The parts of a psycopg connection that the dialect uses, over a managed connection."""
 
-    autocommit = False  # the lease's own flag only keeps psycopg from sending a BEGIN
+    autocommit = False  # the dialect must never see autocommit on
 
-    def __init__(self, lease: AnyLease, dialect: Any) -> None:
-        self._lease: Any = lease
+    def __init__(self, managed: AnyLease, dialect: Any) -> None:
+        self._lease: Any = managed
         self._hstore = sqlalchemy_compat.hstore_type(dialect)
 
     def cursor(self, name: str = "") -> Any:
         cursor = self._lease.cursor(name, row_factory=tuple_row)
-        if self._hstore is not None:  # the dialect relies on what it found when it was set up
+        if self._hstore is not None:  # the dialect relies on the type found at initialization
             register_hstore(self._hstore, cursor)
         return cursor
 
@@ -166,7 +167,7 @@ class _View:
 
 
 class AsyncView(_View):
-    """For the asynchronous dialect, which awaits the setters."""
+    """Facade for the asynchronous dialect, which awaits setter methods."""
 
     async def set_autocommit(self, value: bool) -> None:
         refuse_autocommit(value)
@@ -182,7 +183,7 @@ class AsyncView(_View):
 
 
 class BlockingView(_View):
-    """For the synchronous dialect, which assigns to attributes."""
+    """Facade for the synchronous dialect, which assigns to attributes."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         match name:
@@ -203,7 +204,7 @@ async def give(connection: Any) -> Any:
 
 
 def adapted(engine: Engine, connection: Any) -> DBAPIConnection:
-    """What the engine's dialect calls a DBAPI connection. Runs in a greenlet if it is async."""
+    """Wrap a connection as the dialect's DBAPI connection. If async, call it in a greenlet."""
     dialect = engine.dialect
     if dialect.is_async:
         return dialect.connect(async_creator_fn=partial(give, connection))

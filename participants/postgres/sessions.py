@@ -1,8 +1,8 @@
-"""SQLAlchemy sessions over the connection of a running transaction.
+"""SQLAlchemy sessions on the connection of a global transaction.
 
-A session does here what it does elsewhere, except that it neither begins nor ends: its flush comes
-before the vote, and its `after_commit` or `after_rollback` after the outcome. Needs the extra
-`sqlalchemy`, so that this module is imported only where a session is asked for.
+They behave like other sessions but cannot begin or end the transaction. They are flushed before the
+vote, and `after_commit` or `after_rollback` fires once the outcome is known. This module needs the
+`sqlalchemy` extra, so it is imported on demand.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ URL = "postgresql+psycopg://"
 
 
 def engine_problem(engine: object) -> str:
-    """Why an engine cannot be used, with the way out; empty if it can be.
+    """Return why an engine cannot be used and how to fix it, or an empty string.
 
-    Only its dialect and its options are used, never its pool, so that any pool will do.
+    Only its dialect and options are used, so any pool class is acceptable.
     """
     if isinstance(engine, AsyncEngine):
         return dialect_problem(engine.sync_engine)
@@ -67,15 +67,16 @@ def engine_problem(engine: object) -> str:
 
 
 def dialect_problem(engine: Engine) -> str:
-    """As `engine_problem`, for the engine that is at the bottom of either kind.
+    """Like `find_engine_problem`, for an `Engine` or the `sync_engine` of an `AsyncEngine`.
 
-    Raises `ConfigurationError` if the installed SQLAlchemy is not supported.
+    Raises:
+        ConfigurationError: The installed SQLAlchemy is not supported.
     """
     sqlalchemy_compat.verify()
-    found = f"{engine.dialect.name}+{engine.dialect.driver}"
-    if found != "postgresql+psycopg":
+    driver = f"{engine.dialect.name}+{engine.dialect.driver}"
+    if driver != "postgresql+psycopg":
         return (
-            f"its engine is on {found}, and only psycopg can take part: make it with a url that "
+            f"its engine is on {driver}, and only psycopg is supported: create it with a url that "
             f"begins with {URL}"
         )
     levels = (
@@ -84,8 +85,8 @@ def dialect_problem(engine: Engine) -> str:
     )
     if "AUTOCOMMIT" in levels:
         return (
-            "its engine has isolation level AUTOCOMMIT, so that nothing could be rolled back: take "
-            "the level away, or set it only where it is needed"
+            "its engine has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
+            "remove the level, or set it only where it is needed"
         )
     return ""
 
@@ -104,11 +105,11 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
         self._is_over = False
 
     def prepare_commit(self) -> None:
-        """Flush, after which the session sends nothing more; raises what the flush raises."""
+        """Flush the session; it sends no statement afterwards."""
         prepare(self, self._leased)
 
     def end(self, outcome: Outcome) -> None:
-        """Let events and objects see the outcome, and close the session for good."""
+        """Apply the outcome to events and objects, and close the session permanently."""
         self._proxied.end()
         try:
             if outcome is Outcome.COMMITTED:
@@ -138,7 +139,7 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
         raise self._refusal("invalidate()")
 
     def close(self) -> None:
-        """Refused while the transaction runs; afterwards the session is closed already."""
+        """Raise while the transaction is active; afterwards the session is already closed."""
         if not self._is_over:
             raise self._refusal("close()")
 
@@ -148,7 +149,7 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
         value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Leaving the block changes nothing: the transaction is not over."""
+        """Do nothing: the transaction continues after the block."""
 
     def check_usable(self) -> None:
         if self._is_over:
@@ -157,23 +158,23 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
                 "inside a running transaction"
             )
 
-    def _refusal(self, verb: str) -> TransactionError:
+    def _refusal(self, method: str) -> TransactionError:
         if self._is_over:
-            return TransactionError(f"{verb} comes too late: the session's transaction is over")
-        return refusal_of(verb)
+            return TransactionError(f"{method} comes too late: the session's transaction is over")
+        return refusal_of(method)
 
 
 class BranchAsyncSession(AsyncSession):
     """An AsyncSession inside a global transaction; see `BranchSession`.
 
-    As every AsyncSession it is for one task: tasks that work at the same time share `connection()`.
+    Like any AsyncSession it serves one task. Concurrent tasks should share `connection()`.
     """
 
     sync_session_class = BranchSession
     handed_out: HandedOut | None = None
 
     async def __aexit__(self, type_: Any, value: Any, traceback: Any) -> None:
-        """Leaving the block changes nothing: the transaction is not over."""
+        """Do nothing: the transaction continues after the block."""
 
 
 _VERBS = [
@@ -201,11 +202,11 @@ def other_database(engine: Engine) -> TransactionError:
 
 
 def prepare(session: Session, connection: Connection | None) -> None:
-    """SQLAlchemy's own half of a commit before the wire: `before_commit`, savepoints, flush.
+    """Run SQLAlchemy's part of a commit: `before_commit`, savepoint release and flush.
 
-    Over the connection its objects get what they lack, if they could not ask for it afterwards.
-    What a later statement would do could no longer be in the branch: SQLAlchemy refuses it. A
-    session that has rolled back has condemned its branch, whose vote will say why.
+    If `connection` is given, server-generated values are loaded too, because they cannot be loaded
+    later. SQLAlchemy rejects further statements, which could not be part of the branch. A session
+    that has rolled back is skipped: its branch is rollback-only, and the vote gives the reason.
     """
     transaction = session.get_transaction() or Session.begin(session)
     if session.is_active:
@@ -215,12 +216,12 @@ def prepare(session: Session, connection: Connection | None) -> None:
 
 
 class Sessions:
-    """Makes sessions over leases for one opened participant.
+    """Factory of SQLAlchemy sessions for one open participant.
 
-    `engine` gives its dialect and its options, events and execution options included; the face that
-    it is not made for, as the synchronous one with an AsyncEngine, has its JSON functions and
-    execution options in a dialect of its own. A dialect is set up on a connection of its own, since
-    it asks questions that would fix a transaction's snapshot, and then rolls back.
+    `engine` supplies the dialect, events and options. For the other API, such as a synchronous
+    session with an AsyncEngine, a second engine is created with the same JSON functions and
+    execution options. A dialect is initialized on a separate connection, because its queries would
+    fix a transaction's snapshot and it then rolls back.
     """
 
     def __init__(self, participant: str, engine: Engine | AsyncEngine | None) -> None:
@@ -234,19 +235,19 @@ class Sessions:
 
     async def open_session(
         self,
-        lease: Lease[Any],
+        managed: Lease[Any],
         transaction: GlobalTransaction,
         connect: Callable[[], Awaitable[ServerConnection]],
     ) -> AsyncSession:
-        """A session on the lease, which flushes before the commit and ends with the transaction.
+        """Create a session that is flushed before the commit and ends with the transaction.
 
-        `connect` opens an asynchronous connection for the setting up; what it raises is raised.
+        `connect` opens a connection on which to initialize the dialect; its errors propagate.
         """
         async with self._async_lock:
             if self._async_engine is None:
                 self._async_engine = await self._set_up(connect)
         engine = self._async_engine
-        session = await greenlet_spawn(_async_session, engine, lease)
+        session = await greenlet_spawn(_async_session, engine, managed)
 
         async def flush() -> None:
             await session.run_sync(cast(Any, BranchSession.prepare_commit))
@@ -260,11 +261,11 @@ class Sessions:
 
     def open_blocking_session(
         self,
-        lease: BlockingLease[Any],
+        managed: BlockingLease[Any],
         transaction: GlobalTransaction,
         connect: Callable[[], ServerConnection],
     ) -> Session:
-        """As `open_session`; `connect` opens a synchronous connection."""
+        """Like `open_session`, for a synchronous transaction."""
         with self._lock:
             if self._engine is None:
                 engine: Engine = self._suitable(create_engine, is_async=False)
@@ -275,7 +276,7 @@ class Sessions:
                     finally:
                         spare.close()
                 self._engine = engine
-        session = _session(self._engine, BlockingView(lease, self._engine.dialect), lease)
+        session = _session(self._engine, BlockingView(managed, self._engine.dialect), managed)
         transaction.before_commit(session.prepare_commit)
         transaction.after_end(session.end)
         return session
@@ -291,42 +292,42 @@ class Sessions:
         return engine
 
     def _suitable(self, create: Callable[..., Any], *, is_async: bool) -> Any:
-        """The given engine, or one made from its options where it is of the other face."""
-        given = self._given
-        if given is None:
+        """Return the user's engine if it has the requested API, or else create one."""
+        user_engine = self._given
+        if user_engine is None:
             return create(URL, poolclass=NullPool)
-        if problem := engine_problem(given):
+        if problem := engine_problem(user_engine):
             raise ConfigurationError(f"participant {self._participant!r}: {problem}")
-        if isinstance(given, AsyncEngine) == is_async:
-            return given
+        if isinstance(user_engine, AsyncEngine) == is_async:
+            return user_engine
         return create(
-            given.url,
+            user_engine.url,
             poolclass=NullPool,
-            execution_options=given.get_execution_options(),
-            **sqlalchemy_compat.json_options(given.dialect),
+            execution_options=user_engine.get_execution_options(),
+            **sqlalchemy_compat.json_options(user_engine.dialect),
         )
 
 
 def _is_new(engine: Engine) -> bool:
-    """Whether it has never connected, so that its dialect does not know the server yet."""
+    """Return True if the engine has never connected, so its dialect is uninitialized."""
     return getattr(engine.dialect, "server_version_info", None) is None
 
 
 def _initialise(engine: Engine, raw: BaseConnection[Any]) -> None:
-    """What an engine does on its first connection."""
+    """Initialize the dialect, as an engine does on its first connection."""
     connection = sqlalchemy_compat.setup_connection(engine, Proxied(adapted(engine, raw), raw))
     engine.dialect.initialize(connection)
 
 
-def _session(engine: Engine, view: object, lease: AnyLease) -> BranchSession:
-    proxied = ProxiedLease(adapted(engine, view), lease)
+def _session(engine: Engine, view: object, managed: AnyLease) -> BranchSession:
+    proxied = ProxiedLease(adapted(engine, view), managed)
     return BranchSession(LeasedConnection(engine, proxied), proxied=proxied)
 
 
-def _async_session(engine: AsyncEngine, lease: AnyLease) -> BranchAsyncSession:
+def _async_session(engine: AsyncEngine, managed: AnyLease) -> BranchAsyncSession:
     synchronous = engine.sync_engine
-    proxied = ProxiedLease(adapted(synchronous, AsyncView(lease, synchronous.dialect)), lease)
+    proxied = ProxiedLease(adapted(synchronous, AsyncView(managed, synchronous.dialect)), managed)
     connection = AsyncConnection(engine, LeasedConnection(synchronous, proxied))
     session = BranchAsyncSession(connection, proxied=proxied)
-    session.handed_out = lease.terms.handed_out
+    session.handed_out = managed.terms.handed_out
     return session

@@ -1,15 +1,14 @@
 """This process's share of a server's `max_prepared_transactions`.
 
-A slot is taken before PREPARE is sent and given back when the branch has ended. What is kept below
-the share by every member leaves a reserve, so that recovery and a mistaken count find a slot as
-well. Nobody but the server counts exactly: when it has none left all the same it answers 53200,
-which is a retryable no.
+A slot is acquired before PREPARE and released when the branch completes. The members' shares leave
+a reserve for recovery and for counting errors. Only the server's count is exact: if it runs out
+anyway it returns SQLSTATE 53200, a retryable no vote.
 
-Another process may end a branch of ours: a sweep, or another worker of a called service. So while
-somebody waits for a slot, the server is asked now and then which branches it still has.
+Another process may complete one of our branches, in a sweep or as another worker of a called
+service. So while a task waits for a slot, the server's prepared branches are polled.
 
-A transaction asks several servers at once. So that two never hold what the other waits for, let the
-gate's `most` be at most the smallest share; then nobody waits here but when a share has shrunk.
+A transaction takes slots on several servers concurrently. To avoid deadlock, the coordinator's
+concurrency limit must not exceed the smallest share; then tasks wait here only if a share shrinks.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from syncpoint.coordinator.model import BranchId
 
 RESERVE_SHARE = 0.1
 LOOK_SECONDS = 0.1
-"""Between two looks for branches that others have ended, while somebody waits."""
+"""Seconds between polls for branches completed elsewhere, while a task is waiting."""
 
 
 async def _no_look() -> None:
@@ -32,11 +31,11 @@ async def _no_look() -> None:
 
 
 class Slots:
-    """The prepared branches of one process on one server, on one event loop.
+    """FIFO limit on one process's prepared branches on one server; bound to one event loop.
 
-    `sharers` tells how many share the server just now: the live members, each as often as it has
-    databases there. A share that shrank below what is held only makes the next ones wait. `look`
-    gives back the slots of branches that others have ended.
+    `sharers` returns the number of live members times their databases on the server. If the share
+    drops below the number held, later requests wait. `poll` releases the slots of branches that
+    other processes have completed.
     """
 
     def __init__(
@@ -55,16 +54,16 @@ class Slots:
 
     @property
     def share(self) -> int:
-        """How many branches this process may have prepared at a time; at least one."""
+        """The number of branches that this process may have prepared; at least one."""
         return max(1, (self._all - self._reserve) // max(1, self._sharers()))
 
     def holders(self) -> list[tuple[BranchId, float]]:
-        """Which branches hold a slot and for how many seconds, oldest first."""
+        """Return each branch that holds a slot and for how many seconds, oldest first."""
         now = monotonic()
         return [(branch, now - since) for branch, since in self._holders.items()]
 
     def try_take(self, branch: BranchId) -> bool:
-        """Take a slot if one is free that nobody waits for; True if the branch has one already."""
+        """Acquire a slot without waiting or jumping the queue; return True on success."""
         if branch in self._holders:
             return True
         if self._line.turns:
@@ -74,29 +73,29 @@ class Slots:
         self._hold(branch)
         return True
 
-    async def take(self, branch: BranchId, until: float) -> None:
-        """Take a slot, first come first served; without suspending if one is free.
+    async def take(self, branch: BranchId, deadline: float) -> None:
+        """Acquire a slot in FIFO order, without suspending if one is free.
 
-        `until` is in seconds of the loop's clock: then `TimeoutError` is raised, naming the setting
-        and the holders. Nothing is held in that case, so PREPARE must not be sent.
+        Raises:
+            TimeoutError: The loop time `deadline` passed. PREPARE must not be sent.
         """
         if self.try_take(branch):
             return
         if self._looking is None:
             self._looking = asyncio.get_running_loop().create_task(self._keep_looking())
-        await self._line.wait(branch, until, self._refusal)
+        await self._line.wait(branch, deadline, self._refusal)
 
     async def _keep_looking(self) -> None:
         try:
             while self._line.turns:
                 await asyncio.sleep(LOOK_SECONDS)
-                with suppress(Exception):  # the server does not answer: there is another look
+                with suppress(Exception):  # retried at the next poll
                     await self._look()
         finally:
             self._looking = None
 
     def give(self, branch: BranchId) -> None:
-        """The branch has ended, or was never prepared. Harmless when repeated."""
+        """Release the branch's slot, if it holds one."""
         if self._holders.pop(branch, None) is not None and self._line.turns:
             self._serve()
 

@@ -1,4 +1,4 @@
-"""Where a participant's connections come from: a connection string, or a SQLAlchemy engine."""
+"""Create a participant's connections from a connection string or a SQLAlchemy engine."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ if TYPE_CHECKING:
 
 
 class Source(Protocol):
-    """How connections are made."""
+    """Factory of a participant's server connections."""
 
     location: Location
     engine: Engine | AsyncEngine | None
     outsiders: EngineWatcher | None
-    """Who works on the engine; None without one."""
+    """Detector of unenlisted writes on the engine; None without an engine."""
 
     async def connect(self) -> ServerConnection:
-        """A new one, in autocommit mode and outside any pool.
+        """Open an autocommit connection outside any pool, and identify its server.
 
-        Raises nothing but what `ServerConnection.open` raises, and `ConfigurationError`.
+        Raises only `ConfigurationError` and the errors of `ServerConnection.open`.
         """
 
     async def dial(self) -> BaseConnection[Any]:
-        """The same as its user sets it up, before anything was asked over it."""
+        """Open a psycopg connection with the user's setup applied, and send nothing else."""
 
 
 class UrlSource:
-    """A libpq connection string; `configure` is awaited with each new connection."""
+    """Factory for a libpq connection string; `configure` is awaited on each new connection."""
 
     def __init__(self, name: str, url: str, configure: Configure | None) -> None:
         self.location = Location(name, url)
@@ -71,33 +71,34 @@ class UrlSource:
         return raw
 
     async def _set_up(self, raw: AsyncConnection[Any]) -> None:
-        """Have the user configure it; a mistake in there is no fault of the server."""
+        """Run the user's `configure`, reporting its non-transient errors as misconfiguration."""
         if self._configure is None:
             return
         try:
-            done: object = self._configure(raw)
-            if isawaitable(done):
-                await done
+            result: object = self._configure(raw)
+            if isawaitable(result):
+                await result
         except Exception as error:
             if isinstance(error, psycopg.Error) and may_pass(error):
                 raise
-            said = self.location.for_people(one_line(error))
-            raise self._misconfigured(f"raised {type(error).__name__}: {said}") from error
-        if not isawaitable(done):
+            message = self.location.for_people(one_line(error))
+            raise self._misconfigured(f"raised {type(error).__name__}: {message}") from error
+        if not isawaitable(result):
             raise self._misconfigured("is a plain function")
 
-    def _misconfigured(self, what: str) -> ConfigurationError:
+    def _misconfigured(self, problem: str) -> ConfigurationError:
         return ConfigurationError(
-            f"participant {self._name!r}: its configure {what}. Fix: give an `async def` function "
+            f"participant {self._name!r}: its configure {problem}. Fix: give an `async "
+            "def` function "
             "that sets up the psycopg.AsyncConnection that it is called with"
         )
 
 
 class EngineSource:
-    """A SQLAlchemy engine on psycopg.
+    """Factory for a SQLAlchemy engine that uses psycopg.
 
-    Connections are made by a pool of its own, with the engine's creator, arguments and events: in
-    the engine's own pool they would wait for users who may be waiting for them.
+    It uses a copy of the engine's pool, with the same creator, arguments and events. Waiting in the
+    engine's own pool could deadlock with users who hold its connections.
     """
 
     def __init__(self, name: str, engine: Engine | AsyncEngine) -> None:
@@ -130,16 +131,16 @@ class EngineSource:
             raise DatabaseUnavailable(self._said(error)) from error
         except psycopg.Error:
             raise
-        except Exception as error:  # of the engine's creators and listeners, which may be anything
+        except Exception as error:  # the engine's creator and listeners may raise anything
             raise DatabaseUnavailable(self._said(error)) from error
-        # Its creator, arguments and events may lead elsewhere than its url.
-        found = {**raw.info.get_parameters(), "password": raw.info.password}
-        self.location = Location.of_parameters(self._name, found)
+        # The creator, arguments or events may connect elsewhere than the engine's URL.
+        parameters = {**raw.info.get_parameters(), "password": raw.info.password}
+        self.location = Location.of_parameters(self._name, parameters)
         return raw
 
     def _said(self, error: Exception) -> str:
         text = self.location.for_people(one_line(error))
-        return f"the engine made no connection: {type(error).__name__}: {text}"
+        return f"the engine failed to connect: {type(error).__name__}: {text}"
 
     async def _connect_async(self) -> BaseConnection[Any]:
         from sqlalchemy.util import greenlet_spawn
@@ -148,7 +149,7 @@ class EngineSource:
         assert isinstance(raw, AsyncConnection)
         try:
             if raw.info.transaction_status != TransactionStatus.IDLE:
-                await raw.commit()  # what a listener began, as the engine's first user would
+                await raw.commit()  # commit a listener's work, as the engine's first user would
             await raw.set_autocommit(True)
         except BaseException:
             raw.pgconn.finish()
@@ -182,7 +183,7 @@ def _watch(connection: Any, record: object) -> None:
 
 
 async def _in_thread(connect: Callable[[], BaseConnection[Any]]) -> BaseConnection[Any]:
-    """A thread cannot be cancelled: a connection that comes too late is closed."""
+    """Connect in a thread. If the caller is cancelled, close the connection when it arrives."""
     task = asyncio.ensure_future(asyncio.to_thread(connect))
     try:
         return await asyncio.shield(task)
@@ -196,25 +197,25 @@ def _close_late(task: asyncio.Future[BaseConnection[Any]]) -> None:
         task.result().pgconn.finish()
 
 
-def source_of(name: str, where: Any, configure: Configure | None) -> Source:
-    """The source for what a user passed; raises `ConfigurationError` for anything else."""
-    if not comes_from_sqlalchemy(where):
-        return UrlSource(name, where, configure)
+def source_of(name: str, target: Any, configure: Configure | None) -> Source:
+    """Return the factory for a URL or an engine; raise `ConfigurationError` for anything else."""
+    if not comes_from_sqlalchemy(target):
+        return UrlSource(name, target, configure)
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from syncpoint.participants.postgres.sessions import engine_problem
 
-    if not isinstance(where, Engine | AsyncEngine):
+    if not isinstance(target, Engine | AsyncEngine):
         raise ConfigurationError(
             f"participant {name!r}: expected a url or a SQLAlchemy engine, not a "
-            f"{type(where).__name__}; a session or connection takes part by `enlist`"
+            f"{type(target).__name__}; pass a session or connection to `enlist` instead"
         )
-    if problem := engine_problem(where):
+    if problem := engine_problem(target):
         raise ConfigurationError(f"participant {name!r}: {problem}")
     if configure is not None:
         raise ConfigurationError(
             f"participant {name!r}: configure goes with a url; with an engine, listen to its event "
             "'connect'"
         )
-    return EngineSource(name, where)
+    return EngineSource(name, target)

@@ -23,10 +23,11 @@ class StatementCache:
     """State of one session's prepared statements, and of the texts that may have created some.
 
     Attributes:
-        is_shared: Leases use the session's psycopg statement cache. Otherwise they prepare nothing.
+        is_shared: Managed connections use the session's psycopg statement cache. Otherwise they
+            prepare nothing.
         needs_deallocation: The server has statements that psycopg has forgotten.
-        limits: The `prepare_threshold` and `prepared_max` with which each lease starts. None for
-            an enlisted connection, which keeps its own.
+        limits: The initial `prepare_threshold` and `prepared_max` of each managed connection. None
+            for an enlisted connection, which keeps its own.
     """
 
     _migrations = 0
@@ -51,15 +52,15 @@ class StatementCache:
         """True if the transaction may have run SQL's PREPARE."""
         return self._has_new_texts or not self.is_shared
 
-    def lend(self, raw: BaseConnection[Any], lease: BaseConnection[Any]) -> None:
-        """Give a new lease the session's prepared statements, or disable preparing on it."""
+    def lend(self, raw: BaseConnection[Any], managed: BaseConnection[Any]) -> None:
+        """Give a managed connection the session's prepared statements, or disable preparing."""
         self.is_shared = psycopg_compat.is_verified
         if not self.is_shared:
-            lease.prepare_threshold = None
+            managed.prepare_threshold = None
             return
-        psycopg_compat.share_prepared_statements(raw, lease)
+        psycopg_compat.share_prepared_statements(raw, managed)
         if self.limits is not None:
-            lease.prepare_threshold, lease.prepared_max = self.limits
+            managed.prepare_threshold, managed.prepared_max = self.limits
 
     def record(self, query: object, parameters: object) -> None:
         """Record a statement that is about to run."""
@@ -122,7 +123,7 @@ class StatementCache:
         """Discard the prepared statements if they predate a schema change.
 
         After DDL in a pipeline, psycopg may still have a DEALLOCATE ALL to send. It would follow
-        the next lease's first statement, and drop that statement if it was prepared.
+        the next transaction's first statement, and drop that statement if it was prepared.
         """
         if self._migrations_seen != StatementCache._migrations:
             self._migrations_seen = StatementCache._migrations
@@ -132,7 +133,7 @@ class StatementCache:
 
 
 class RunningStatement:
-    """The statement for which a lease is waiting."""
+    """The statement for which a managed connection is waiting."""
 
     __slots__ = ("_cursor_id", "_is_current", "_pipelined", "_query")
 

@@ -1,7 +1,7 @@
-"""The statements of the protocol as bytes, and what their answers hold.
+"""SQL statements of the commit protocol, and the types of their results.
 
-They are sent as plain text, since PostgreSQL takes no bind parameter in them; a gid is safe to
-quote, because only names in the form of `Xid` are let through.
+They are sent as plain text, because PostgreSQL accepts no bind parameters in them. A gid is safe to
+quote because only names in the format of `Xid` are accepted.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from syncpoint.coordinator.postgresql.statements import LIFE
 from syncpoint.participants.postgres.replication import SHOW_WARNINGS
 from syncpoint.participants.postgres.replies import Reply
 
-# Who this server is, asked once on every new connection, in one round trip.
+# Identifies the server in one round trip; sent once on every new connection.
 _GREET = """
 SELECT pg_is_in_recovery(),
        (SELECT system_identifier FROM pg_control_system()),
@@ -42,7 +42,7 @@ GREETINGS = tuple(
     for reset in (_STATS_RESET, "NULL")
     for timeline, life, checkpoint in (
         (_TIMELINE, LIFE, _CHECKPOINT),
-        # For a role that may not ask for the rest, and for servers that only look like PostgreSQL.
+        # For roles without the privileges, and for servers that only emulate PostgreSQL.
         (_TIMELINE, "NULL", "NULL"),
         # For Amazon Aurora, whose functions of the WAL fail unless `wal_level` is `logical`. Its
         # standbys share the primary's storage, so that a promotion begins no other timeline.
@@ -51,12 +51,12 @@ GREETINGS = tuple(
 )
 """The queries that identify a server, to be tried in this order."""
 
-# Whether the branch is still the one that was begun, and whether it wrote anything. A serializable
-# one counts as a writer: its reads alone can make its commit fail. PREPARE makes the current role
-# the owner of the branch, and nobody else can end it: is it the one that logged in?
-# Some effects take no transaction number before the commit. A cursor WITH HOLD calls its functions
-# then: the last column asks for one. Are there foreign tables, through which others may have been
-# written to? For notifications it is kept up to which number all transactions have ended.
+# Checks that the session is still in the branch that was begun, and whether it has written:
+# - A serializable branch counts as a writer, because its reads alone can make its commit fail.
+# - PREPARE makes the current role the owner of the branch, and other roles cannot complete it,
+#   so the current role must be the login role.
+# - Some effects get no xid before the commit: notifications (detected later through the
+#   snapshot xmax), writes to foreign tables, and functions called by WITH HOLD cursors.
 EXAMINE = b"""
 SELECT current_setting('syncpoint.branch', true),
        CASE WHEN current_setting('transaction_isolation') = 'serializable'
@@ -69,9 +69,9 @@ SELECT current_setting('syncpoint.branch', true),
        EXISTS (SELECT FROM pg_cursor() WHERE is_holdable AND creation_time >= now())
 """
 
-# The same with what the locks tell. Who writes to a foreign table, in whatever way, counts as a
-# writer: the other database commits with this one, so that PREPARE must take it, or refuse. So does
-# a branch of a called service that took locks by name, which are to last to the decision though its
+# The same check, using pg_locks. A branch that wrote to a foreign table counts as a writer: the
+# foreign server commits with this one, so PREPARE must accept or reject it. So does a called
+# service's branch that holds explicit locks, which must last until the decision although its
 # session ends with the call.
 EXAMINE_CLOSELY = b"""
 SELECT current_setting('syncpoint.branch', true),
@@ -102,19 +102,19 @@ DO $$ DECLARE found text; held refcursor; BEGIN
     END LOOP;
 END $$
 """
-"""Has the branch's cursors WITH HOLD do now what they would do at the commit, and closes them."""
+"""Runs the branch's WITH HOLD cursors to their end, as COMMIT would, and closes them."""
 
-# The same for a branch that has certainly written, in one message with its PREPARE. It is to reach
-# the standby, whatever the user has set; nobody can see it there yet, so that `on` is as good as
-# `remote_apply`, and to look first would cost the server more than to set it. What a role was taken
-# for, such as row security, is done with before it is laid down.
+# The check for a branch that is known to have written, sent in one message with PREPARE. The
+# PREPARE must reach the standby whatever the user has set. It is not visible there yet, so `on` is
+# as good as `remote_apply`, and setting it is cheaper than reading it first. Deferred constraints
+# run before the role is reset, since they may depend on it (row security).
 _EXAMINE_WRITER = """
 SET CONSTRAINTS ALL IMMEDIATE;
 SELECT current_setting('syncpoint.branch', true), pg_current_xact_id(),
        set_config('synchronous_commit', 'on', true),
        set_config('client_min_messages', 'notice', true)"""
 
-# What a role was taken for, such as row security, is done with before it is laid down.
+# Deferred constraints must run before the role is reset; they may depend on it (row security).
 SETTLE = b"SET CONSTRAINTS ALL IMMEDIATE; "
 
 COMMIT = b"COMMIT"
@@ -128,11 +128,11 @@ REPLICATE = b"SET LOCAL synchronous_commit = on"
 REPLICATE_SESSION = b"SET synchronous_commit = on"
 REPLICATED = ("on", "remote_apply")
 CALL_WAITS_SHARE = 0.5
-"""Of the time that is left to a call: so long it waits for a lock."""
+"""The fraction of a call's remaining time that it may spend waiting for a lock."""
 
 
 class Greeting(msgspec.Struct, frozen=True):
-    """The server at the other end of a connection."""
+    """Identity and settings of the server and the backend behind a connection."""
 
     in_recovery: bool
     system_identifier: int
@@ -142,23 +142,26 @@ class Greeting(msgspec.Struct, frozen=True):
     database: str
     process_id: int
     process_began_us: int
-    """In microseconds since the epoch, since another process may get the same number later; 0 where
-    the session's current role may not see it."""
+    """Backend start in microseconds since the epoch, which guards against pid reuse; 0 if the
+    current role may not see it.
+    """
     life: int = 0
-    """See `LIFE`; 0 where the server does not tell."""
+    """Identifies one run of the server, from its start to its stop; 0 if unavailable."""
     next_number: int = 0
-    """The transaction number that was next at the server's last checkpoint. There is one at each
-    start, before anybody is let in."""
+    """The next xid at the server's last checkpoint. Every start makes a checkpoint before it
+    accepts connections.
+    """
     may_change: bool = False
-    """A pooler goes on with the server's next life, and says nothing of it."""
+    """True behind a pooler, which silently reconnects to the server's next incarnation."""
     stats_reset_us: int = 0
     """When the server's statistics were reset; 0 if unavailable. Crash recovery resets them, also
-    after the crash of one backend, which leaves `life` unchanged."""
+    after the crash of one backend, which leaves `incarnation` unchanged.
+    """
     is_startup_checkpoint: bool = False
-    """No checkpoint has followed the start, so `next_number` is the first xid assigned since."""
+    """No checkpoint has followed the start, so `next_xid` is the first xid assigned since."""
 
     def pinned(self) -> Greeting:
-        """Return this greeting for a transaction that is verified to run on the greeted server."""
+        """Return this info for a transaction that is verified to run on this server."""
         return msgspec.structs.replace(self, may_change=False) if self.may_change else self
 
     @property
@@ -167,11 +170,11 @@ class Greeting(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, reply: Reply) -> Greeting:
-        recovery, system, timeline, synchronous, slots, database, process, began, *rest = (
+        recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
             reply.rows[0]
         )
-        life, checkpoint, stats_reset = rest or (None, None, None)
-        epoch, number, at_startup = (checkpoint or "0:0:false").split(":")
+        incarnation, checkpoint, stats_reset = rest or (None, None, None)
+        epoch, xid, at_startup = (checkpoint or "0:0:false").split(":")
         return cls(
             in_recovery=recovery == "t",
             system_identifier=int(system or 0),
@@ -180,21 +183,27 @@ class Greeting(msgspec.Struct, frozen=True):
             max_prepared_transactions=int(slots or 0),
             database=database or "",
             process_id=int(process or 0),
-            process_began_us=int(began or 0),
-            life=int(life or 0),
-            next_number=(int(epoch) << 32) + int(number),
+            process_began_us=int(backend_start or 0),
+            life=int(incarnation or 0),
+            next_number=(int(epoch) << 32) + int(xid),
             stats_reset_us=int(stats_reset or 0),
             is_startup_checkpoint=at_startup == "true",
         )
 
 
 class Examination(msgspec.Struct, frozen=True):
-    """`xid8`, the transaction number, is None when the branch has written nothing.
+    """Result of the pre-commit check of a branch.
 
-    No transaction had ended then whose number is `numbers_end` or above. `foreign_servers` is how
-    many have tables that were used here, None where that was not looked at. `has_cursors`: some
-    WITH HOLD are open. `is_same_server` is False if a pooler has changed servers since the
-    greeting.
+    Attributes:
+        marker: The branch id that BEGIN set; it is gone after a raw COMMIT or ROLLBACK.
+        xid8: The branch's xid, or None if it has not written.
+        replicated: The commit will wait for synchronous standbys.
+        login_role: The current role is the login role.
+        snapshot_xmax: No transaction with this xid or a higher one had completed.
+        foreign_servers: Number of foreign servers used, or None if the locks must be read.
+        has_foreign_writes: The branch has written to a foreign table.
+        has_cursors: WITH HOLD cursors are open.
+        is_same_server: False if a pooler has changed servers since the last identification.
     """
 
     marker: str
@@ -210,30 +219,30 @@ class Examination(msgspec.Struct, frozen=True):
     @classmethod
     def read(cls, reply: Reply) -> Examination:
         row = reply.rows[0]
-        marker, xid8, synchronous, login_role, end, servers, elsewhere, cursors, *same = row
+        marker, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
         return cls(
             marker=marker or "",
             xid8=None if xid8 is None else int(xid8),
             replicated=synchronous in REPLICATED,
             login_role=login_role == "t",
-            numbers_end=int(end or 0),
+            numbers_end=int(xmax or 0),
             foreign_servers=None if servers is None else int(servers),
-            writes_elsewhere=elsewhere == "t",
+            writes_elsewhere=foreign_writes == "t",
             has_cursors=cursors == "t",
             is_same_server=same in ([], ["t"]),
         )
 
     @classmethod
     def read_writer(cls, reply: Reply) -> Examination:
-        """From the answer to `examine_and_prepare`."""
+        """Parse the reply to `check_and_prepare`."""
         marker, xid8, *_ = reply.rows[0]
         return cls(marker=marker or "", xid8=int(xid8 or 0), replicated=True, login_role=True)
 
 
 class BranchToken(msgspec.Struct, frozen=True, array_like=True):
-    """What a vote hands on to whoever ends the branch; xid8 0 is a branch that wrote nothing.
+    """Data in a vote that lets any process complete the branch; xid8 is 0 if it is read-only.
 
-    Earlier versions know nothing of its `life`, and pass over it.
+    Stored by position. Earlier releases ignore `incarnation`.
     """
 
     xid8: int
@@ -242,17 +251,17 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
     life: int = 0
 
     @classmethod
-    def of(cls, xid8: int, greeting: Greeting) -> BranchToken:
-        """Of a transaction that has this number on the server that said so."""
-        life = 0 if greeting.may_change else greeting.life
-        return cls(xid8, greeting.system_identifier, greeting.timeline, life)
+    def of(cls, xid8: int, server_info: Greeting) -> BranchToken:
+        """Create the token for an xid that the given server assigned."""
+        incarnation = 0 if server_info.may_change else server_info.life
+        return cls(xid8, server_info.system_identifier, server_info.timeline, incarnation)
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, token: bytes) -> BranchToken | None:
-        """None when there is no token: the branch was found by recovery."""
+        """Decode a token; return None for an empty one, as a branch found by recovery has."""
         if not token:
             return None
         try:
@@ -270,10 +279,10 @@ class VolatileXid(BranchToken, frozen=True):
     stats_reset_us: int = 0
 
     @classmethod
-    def of(cls, xid8: int, greeting: Greeting) -> VolatileXid:
-        """Describe an xid that the greeted server assigned."""
-        system, timeline = greeting.system_identifier, greeting.timeline
-        return cls(xid8, system, timeline, greeting.life, greeting.stats_reset_us)
+    def of(cls, xid8: int, server_info: Greeting) -> VolatileXid:
+        """Describe an xid that the given server assigned."""
+        system, timeline = server_info.system_identifier, server_info.timeline
+        return cls(xid8, system, timeline, server_info.life, server_info.stats_reset_us)
 
     def is_valid_on(self, server: Greeting) -> bool:
         """Return True if the server has provably run without a crash since it assigned the xid."""
@@ -281,14 +290,14 @@ class VolatileXid(BranchToken, frozen=True):
 
 
 InDoubt = BranchToken | Greeting
-"""What may yet prepare a branch: its transaction, or else the session that was asked to."""
+"""Identifies a PREPARE without a response: by its xid if known, else by its backend."""
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """How every branch of a participant begins; limits in milliseconds, None for the server's own.
+    """Options for the BEGIN of each branch. Timeouts of None keep the server's setting.
 
-    SET LOCAL and not `set_config`: a SELECT would take the snapshot, after which the user could not
-    choose an isolation level any more.
+    They are applied with SET LOCAL, not `set_config`: a SELECT would take the snapshot, after which
+    the user could no longer choose an isolation level.
     """
 
     lock_timeout_ms: int | None = None
@@ -296,27 +305,29 @@ class Begin(msgspec.Struct, frozen=True):
     is_called: bool = False
 
     def for_call(self, seconds: float) -> Begin:
-        """For a branch of a called service, whose transaction has so many seconds left.
+        """Return the options for a called service's branch with `seconds` until its deadline.
 
-        It may wait for a row that its own transaction holds elsewhere, which would never end: the
-        wait ends before everybody's deadline, so that somebody can say why.
+        The branch may wait for a row that another branch of its own transaction holds, which is an
+        undetected deadlock. The lock timeout fires before the deadline, so the cause is reported.
         """
-        most = max(1, int(seconds * 1000 * CALL_WAITS_SHARE))
-        return Begin(min(self.lock_timeout_ms or most, most), self.statement_timeout_ms, True)
+        limit_ms = max(1, int(seconds * 1000 * CALL_WAITS_SHARE))
+        return Begin(
+            min(self.lock_timeout_ms or limit_ms, limit_ms), self.statement_timeout_ms, True
+        )
 
-    def statement(self, begin: str, xid: Xid, greeting: Greeting, idle_limit_ms: int) -> bytes:
-        """BEGIN, as `begin` has it with its modes, and the branch's marker in one message.
+    def statement(self, begin: str, xid: Xid, server_info: Greeting, idle_limit_ms: int) -> bytes:
+        """Build one message with `begin`, the branch's marker and its local settings.
 
-        The idle limit makes the server itself drop the session, and its locks, when we vanish
-        without a word. Where `synchronous_commit` is on from the start, what a user has made of it
-        is seen, and put right, when the branch is examined.
+        The idle limit makes the server drop the session and its locks if this process vanishes. If
+        `synchronous_commit` is on by default, the pre-commit check detects and undoes any change by
+        the user.
         """
         text = (
             f"{begin}; SET LOCAL syncpoint.branch = {_gid(xid)}; "
             f"SET LOCAL idle_in_transaction_session_timeout = {idle_limit_ms:d}"
         )
-        if greeting.synchronous_commit != "on":
-            apply = greeting.synchronous_commit == "remote_apply"
+        if server_info.synchronous_commit != "on":
+            apply = server_info.synchronous_commit == "remote_apply"
             text += f"; SET LOCAL synchronous_commit = {'remote_apply' if apply else 'on'}"
         if self.lock_timeout_ms is not None:
             text += f"; SET LOCAL lock_timeout = {self.lock_timeout_ms:d}"
@@ -328,24 +339,24 @@ class Begin(msgspec.Struct, frozen=True):
 
 
 def prepare(xid: Xid) -> bytes:
-    """It is to warn of a standby that does not confirm, whatever the user wants to hear."""
+    """Build PREPARE TRANSACTION, with replication warnings enabled whatever the user has set."""
     return f"SET LOCAL client_min_messages = notice; PREPARE TRANSACTION {_gid(xid)}".encode()
 
 
 def examine_and_prepare(xid: Xid, login_role: bytes, *, unlock: bool) -> bytes:
-    """For a branch that has certainly written: PREPARE unless the server answers with an error.
+    """Build the check and the PREPARE, in one message, of a branch known to have written.
 
-    `unlock` is to let go of the locks that the session would keep beyond it.
+    With `unlock`, session-level advisory locks are released too.
     """
-    examine = f"{_EXAMINE_WRITER}, {UNLOCK}" if unlock else _EXAMINE_WRITER
-    return f"{examine}; {login_role.decode()}; PREPARE TRANSACTION {_gid(xid)}".encode()
+    check = f"{_EXAMINE_WRITER}, {UNLOCK}" if unlock else _EXAMINE_WRITER
+    return f"{check}; {login_role.decode()}; PREPARE TRANSACTION {_gid(xid)}".encode()
 
 
 def can_carry(may_write: str) -> bytes:
-    """Asked inside a branch: whether its commit can record the decision.
+    """Build the query, run inside a branch, for whether its commit can record the decision.
 
-    The log is compared as it is now, which only READ COMMITTED shows. What is done through foreign
-    tables commits in other databases, and so must be prepared.
+    That needs READ COMMITTED, to see the log's current state, and no foreign tables, whose writes
+    commit in other databases and so must be prepared.
     """
     return (
         "SELECT current_setting('transaction_isolation') = 'read committed', "
@@ -355,12 +366,12 @@ def can_carry(may_write: str) -> bytes:
 
 
 def commit_carrying(xid: Xid, login_role: bytes, write: Callable[[str], str]) -> bytes:
-    """The end of a branch that records the decision, unless the server answers with an error."""
-    as_it_began = f"current_setting('syncpoint.branch', true) = {_gid(xid)}"
+    """Build the message that records the decision and commits, or fails as a whole."""
+    has_marker = f"current_setting('syncpoint.branch', true) = {_gid(xid)}"
     return (
         f"SET CONSTRAINTS ALL IMMEDIATE; {login_role.decode()}; "
         "SELECT set_config('synchronous_commit', 'on', true), "
-        f"set_config('client_min_messages', 'notice', true), {write(as_it_began)}; COMMIT"
+        f"set_config('client_min_messages', 'notice', true), {write(has_marker)}; COMMIT"
     ).encode()
 
 
@@ -372,68 +383,69 @@ def rollback_prepared(xid: Xid) -> bytes:
     return f"ROLLBACK PREPARED {_gid(xid)}".encode()
 
 
-def same_server(greeting: Greeting) -> str:
-    """Build a condition that holds only on the greeted server, until it restarts or crashes.
+def same_server(server_info: Greeting) -> str:
+    """Build a condition that holds only on the given server, until it restarts or crashes.
 
     A direct connection ends with its server, so it needs no check.
     """
-    if not greeting.may_change:
+    if not server_info.may_change:
         return "true"
-    if greeting.life:
-        condition = f"{LIFE} = {greeting.life:d}"
+    if server_info.life:
+        condition = f"{LIFE} = {server_info.life:d}"
     else:
         condition = (
-            f"(SELECT system_identifier FROM pg_control_system()) = {greeting.system_identifier:d} "
-            f"AND {_TIMELINE} = '{greeting.timeline:08X}'"
+            "(SELECT system_identifier FROM pg_control_system()) = "
+            f"{server_info.system_identifier:d} "
+            f"AND {_TIMELINE} = '{server_info.timeline:08X}'"
         )
-    if greeting.stats_reset_us:
-        condition += f" AND {_STATS_RESET} = {greeting.stats_reset_us:d}"
+    if server_info.stats_reset_us:
+        condition += f" AND {_STATS_RESET} = {server_info.stats_reset_us:d}"
     return condition
 
 
-def examine(greeting: Greeting, *, closely: bool) -> bytes:
-    """Build the query for an `Examination`; behind a pooler it also checks the server."""
+def examine(server_info: Greeting, *, closely: bool) -> bytes:
+    """Build the query for a `PrecommitState`; behind a pooler it also checks the server."""
     query = EXAMINE_CLOSELY if closely else EXAMINE
-    if not greeting.may_change:
+    if not server_info.may_change:
         return query
-    return b"SELECT *, %b FROM (%b) AS branch" % (same_server(greeting).encode(), query)
+    return b"SELECT *, %b FROM (%b) AS branch" % (same_server(server_info).encode(), query)
 
 
-def fate(xid8: int, greeting: Greeting) -> bytes:
+def fate(xid8: int, server_info: Greeting) -> bytes:
     """Build the query for the status of an xid; it returns no row on another server."""
-    return f"SELECT pg_xact_status('{xid8:d}') WHERE {same_server(greeting)}".encode()
+    return f"SELECT pg_xact_status('{xid8:d}') WHERE {same_server(server_info)}".encode()
 
 
 NUMBERS_END = b"SELECT pg_snapshot_xmax(pg_current_snapshot())"
-"""Equal to what it was: no transaction with a number has come to its end since."""
+"""If the result is unchanged, no transaction with a newer xid has completed."""
 
 
-def terminate_session_of(xid8: int, greeting: Greeting) -> bytes:
-    """End the session, if any, in which a transaction still runs: its client is gone.
+def terminate_session_of(xid8: int, server_info: Greeting) -> bytes:
+    """Build the query that terminates the backend, if any, that still runs a transaction.
 
-    Sessions show the lower 32 bits of the number; two that are alive never share them.
+    `backend_xid` has only the lower 32 bits of the xid, but live transactions never share them.
     """
     return (
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
         f"WHERE datname = current_database() AND backend_xid = '{xid8 % 2**32:d}' "
-        f"AND {same_server(greeting)}"
+        f"AND {same_server(server_info)}"
     ).encode()
 
 
-def terminate_process(process_id: int, began_us: int) -> bytes:
-    """End one session of the server; no row says that it had ended already.
+def terminate_process(process_id: int, backend_start_us: int) -> bytes:
+    """Build the query that terminates one backend; it returns no row if that has exited.
 
-    One that the current role may not look at, which may be that one, is left to end by itself.
+    A backend with this pid that the role may not inspect returns a row but is not terminated.
     """
     return (
         "SELECT CASE WHEN backend_start IS NOT NULL THEN pg_terminate_backend(pid) END "
         f"FROM pg_stat_activity WHERE pid = {process_id:d} AND (backend_start IS NULL "
-        f"OR (extract(epoch FROM backend_start) * 1000000)::bigint = {began_us:d})"
+        f"OR (extract(epoch FROM backend_start) * 1000000)::bigint = {backend_start_us:d})"
     ).encode()
 
 
 def set_isolation_level(level: IsolationLevel | None) -> bytes:
-    """For the transaction that runs, before its first query, as the two below."""
+    """Build SET TRANSACTION for an isolation level; it must precede the first query."""
     name = "READ COMMITTED" if level is None else level.name.replace("_", " ")
     return f"SET TRANSACTION ISOLATION LEVEL {name}".encode()
 
@@ -447,24 +459,24 @@ def set_deferrable(value: bool | None) -> bytes:
 
 
 def has_written(tag: str) -> bool:
-    """Whether a command with this tag has changed rows, and so has a transaction number.
+    """Return True if the command tag shows changed rows, which implies an xid.
 
-    False says nothing: a SELECT may call what writes.
+    False proves nothing: a SELECT may call a function that writes.
     """
     return tag.startswith(("INSERT", "UPDATE", "DELETE", "MERGE")) and not tag.endswith(" 0")
 
 
 def ends(statement: bytes) -> bool:
-    """Whether a text of the protocol ends the transaction of its session."""
+    """Return True if a protocol statement ends the session's transaction."""
     return statement.endswith((COMMIT, ROLLBACK)) or b"PREPARE TRANSACTION" in statement
 
 
 def recover(log: LogId) -> bytes:
-    """All branches of a log in this database, below a row about the server.
+    """Build the query for a log's prepared branches in this database.
 
-    That row tells whether it is a standby, how many branches of everybody are prepared, and how
-    many can be. `starts_with`, since `_` is a wildcard of LIKE. In recovery the view is empty
-    whatever is prepared on the primary, so all is asked in one statement.
+    The first row shows whether the server is a standby, and its used and total slots. It is part of
+    the same statement because on a standby the view is empty whatever the primary has prepared.
+    `starts_with` is used because `_` is a wildcard in LIKE.
     """
     prefix = _plain(Xid.prefix(log))
     return (
@@ -475,15 +487,15 @@ def recover(log: LogId) -> bytes:
     ).encode()
 
 
-@lru_cache(maxsize=1024)  # of one branch it is asked for BEGIN, PREPARE and COMMIT PREPARED
+@lru_cache(maxsize=1024)  # needed for a branch's BEGIN, PREPARE and COMMIT PREPARED
 def _gid(xid: Xid) -> str:
     return f"'{_plain(str(xid))}'"
 
 
 def _plain(text: str) -> str:
-    """The text, which is safe between quotes; raises `ProtocolError` if it is not."""
+    """Return the text if it is safe between quotes; otherwise raise `ProtocolError`."""
     if not _HARMLESS.fullmatch(text):
-        raise ProtocolError(f"{text!r} cannot be quoted: it is no name of ours")
+        raise ProtocolError(f"{text!r} cannot be quoted: it is not a Syncpoint branch name")
     return text
 
 

@@ -1,10 +1,11 @@
-"""How a session is made again what it was when it was opened, before its next user gets it.
+"""Reset a session to its initial state before its next user gets it.
 
-What a session keeps beyond its transactions is PostgreSQL's own list, that of DISCARD ALL. To reset
-it costs the server a microsecond or two for each kind, to ask for it tens to hundreds, and settings
-with a name of the user's are listed nowhere. So everything is reset, in the message that ends the
-branch, whatever was in it. What the user's `configure` has made stays: its settings are set again,
-and a kind that it made something of is not reset but looked at, where a change costs the session.
+The state that outlives a transaction is what DISCARD ALL clears. Resetting each kind costs the
+server a microsecond or two, querying it costs tens to hundreds, and custom settings are listed
+nowhere. So everything is reset unconditionally, in the message that ends the branch.
+
+State created by the user's `configure` is preserved. Its settings are applied again. Other kinds of
+state that it used are compared instead of reset, and the session is discarded if they changed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _Row = tuple[str | None, ...]
 
 
 class _Kind(msgspec.Struct, frozen=True):
-    """One kind of state: what resets it, and what tells it apart from any other state of it."""
+    """One kind of session state: the SQL that resets it, and a query that fingerprints it."""
 
     reset: str
     look: str
@@ -36,7 +37,7 @@ _KINDS = (
         "(SELECT array_agg(objid ORDER BY objid)::text FROM pg_depend "
         "WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema())",
     ),
-    # Numbers that a sequence has put by for the session would be lost with each transaction.
+    # Discarding would waste the session's cached sequence values in every transaction.
     _Kind("DISCARD SEQUENCES", f"(SELECT '{_CACHED}' FROM pg_sequence WHERE seqcache > 1 LIMIT 1)"),
 )
 _LOCKS = (
@@ -52,31 +53,30 @@ _OF_POOLERS = (
     b"application_name", b"client_encoding", b"datestyle", b"intervalstyle", b"timezone",
     b"standard_conforming_strings",
 )  # fmt: skip
-"""What a pooler sets in each session to what its client has asked for."""
+"""Settings that a pooler applies to each backend on behalf of its client."""
 
-# As `SET "app"."tenant"` has it too; the server knows which of them are settings.
+# Also matches `SET "app"."tenant"` once quotes are removed; the server filters out non-settings.
 _SETTING = re.compile(rb"[A-Za-z_][\w$]*(?:\.[A-Za-z_][\w$]*)+")
 _WORD = re.compile(rb"[a-z_]\w*")
 _IN_SOURCES = "[A-Za-z_][A-Za-z0-9_]*(?:[.][A-Za-z_][A-Za-z0-9_]*)+"
 
 
-def question(told: Sequence[bytes], is_pooled: bool) -> bytes:
-    """What to ask a session that was just opened. `told` is all that its user has sent over it.
+def question(setup_statements: Sequence[bytes], is_pooled: bool) -> bytes:
+    """Build the query for the initial state of a new session.
 
-    In one that a pooler lends, settings that he did not name may be those of others.
-
-    A setting with a name of the user's is found by that name only: in these texts, or in the source
-    of a function that they name.
+    A custom setting can be found only by name, so names are taken from `setup_statements` and from
+    the source of the functions that they mention. Behind a pooler, settings that are not mentioned
+    are ignored, because they may be another client's.
     """
-    text = b"\n".join(told).replace(b'"', b"")
+    text = b"\n".join(setup_statements).replace(b'"', b"")
     names = sorted(set(_SETTING.findall(text)))[:_MOST_NAMES]
     words = sorted(set(_WORD.findall(text.lower())))[:_MOST_NAMES]
-    ours = f"lower(name) = ANY ({_array([*words, *_OF_POOLERS])})" if is_pooled else "true"
-    looks = ", ".join((*(kind.look for kind in _KINDS), _LOCKS, _STATEMENTS))
+    own_settings = f"lower(name) = ANY ({_array([*words, *_OF_POOLERS])})" if is_pooled else "true"
+    queries = ", ".join((*(kind.look for kind in _KINDS), _LOCKS, _STATEMENTS))
     return f"""
 SELECT (SELECT string_agg(format('set_config(%L, %L, false)', name, setting), ', ') FROM (
           SELECT name, setting FROM pg_settings
-           WHERE source = 'session' AND {ours} AND name NOT IN
+           WHERE source = 'session' AND {own_settings} AND name NOT IN
                  ('transaction_isolation', 'transaction_read_only', 'transaction_deferrable')
           UNION
           SELECT name, current_setting(name, true) FROM (
@@ -85,7 +85,7 @@ SELECT (SELECT string_agg(format('set_config(%L, %L, false)', name, setting), ',
              WHERE proname = ANY ({_array(words)}) AND pronamespace <> 'pg_catalog'::regnamespace
           ) AS named (name) WHERE current_setting(name, true) IS NOT NULL
             AND NOT EXISTS (SELECT FROM pg_settings AS listed WHERE listed.name = named.name)
-       ) AS settings), {looks}, current_user""".encode()
+       ) AS settings), {queries}, current_user""".encode()
 
 
 def _array(names: Sequence[bytes]) -> str:
@@ -93,60 +93,62 @@ def _array(names: Sequence[bytes]) -> str:
 
 
 class Rest(msgspec.Struct, frozen=True):
-    """What follows the end of a transaction in its message, and the answer if all is well.
+    """SQL appended to the end of a transaction to reset the session, and its expected result.
 
-    The first column of an answer tells of temporary tables, and what it has more than `expected`
-    does not matter. `role` is as whom the session is authorized, which the server tells by itself.
+    The first result column reports temporary tables; `expected` is compared with those that follow,
+    and extra columns are ignored. `role` is the expected `session_authorization`, which the server
+    reports without being asked.
     """
 
     statement: bytes
     role: bytes | None
     expected: _Row = ()
 
-    def is_answered(self, role: bytes | None, found: Sequence[str | None]) -> bool:
-        return role == self.role and tuple(found[: len(self.expected)]) == self.expected
+    def is_answered(self, role: bytes | None, values: Sequence[str | None]) -> bool:
+        return role == self.role and tuple(values[: len(self.expected)]) == self.expected
 
 
 class Tidying(msgspec.Struct, frozen=True):
-    """How one session is made again what it was."""
+    """The ways to reset one session, from which `step_after` chooses."""
 
     usual: Rest
     thorough: Rest
-    """With a look at what SQL's own PREPARE has left, which costs the server more."""
+    """Also checks for statements left by SQL's PREPARE, which costs the server more."""
     brief: Rest | None
-    """After a PREPARE TRANSACTION that has let go of the locks: it refuses a transaction with
-    temporary tables, cursors WITH HOLD or LISTEN. None where there is something to ask."""
+    """For use after a PREPARE TRANSACTION that released the advisory locks. PREPARE itself rejects
+    temporary tables, WITH HOLD cursors and LISTEN. None if some state must be verified.
+    """
 
     @classmethod
     def read(cls, reply: Reply, role: bytes | None) -> Tidying:
-        """From the answer to `question`."""
-        settings, *found, locks, statements, current_user = reply.rows[0]
-        resets, looks, expected = ["RESET ALL"], ["current_user"], [current_user]
-        for kind, state in zip(_KINDS, found, strict=True):
+        """Build the plan from the reply to `baseline_query`."""
+        settings, *values, locks, statements, current_user = reply.rows[0]
+        resets, queries, expected = ["RESET ALL"], ["current_user"], [current_user]
+        for kind, state in zip(_KINDS, values, strict=True):
             if state is None:
                 resets.append(kind.reset)
             elif state != _CACHED:
-                looks.append(kind.look)
+                queries.append(kind.look)
                 expected.append(state)
-        looks.append(UNLOCK if locks is None else _LOCKS)
+        queries.append(UNLOCK if locks is None else _LOCKS)
         expected.append(locks or "")
 
-        def rest(looks: Sequence[str], expected: Sequence[str | None]) -> Rest:
-            columns = ", ".join(("pg_my_temp_schema() <> 0", *looks, *filter(None, [settings])))
+        def rest(queries: Sequence[str], expected: Sequence[str | None]) -> Rest:
+            columns = ", ".join(("pg_my_temp_schema() <> 0", *queries, *filter(None, [settings])))
             text = "; ".join((*resets, f"SELECT {columns}"))
             return Rest(text.encode(), role, tuple(expected))
 
-        is_plain = settings is None and len(looks) == 2 and locks is None
-        brief = "; ".join(each for each in resets if each in _AFTER_PREPARE)
-        thorough = rest([*looks, _STATEMENTS], [*expected, statements])
+        is_plain = settings is None and len(queries) == 2 and locks is None
+        brief = "; ".join(statement for statement in resets if statement in _AFTER_PREPARE)
+        thorough = rest([*queries, _STATEMENTS], [*expected, statements])
         if statements is not None:  # psycopg's DEALLOCATE ALL may drop them in any transaction
             return cls(thorough, thorough, None)
         return cls(
-            rest(looks, expected), thorough, Rest(brief.encode(), role) if is_plain else None
+            rest(queries, expected), thorough, Rest(brief.encode(), role) if is_plain else None
         )
 
     def rest_of(self, statement: bytes, *, has_new_texts: bool) -> Rest:
-        """What is to follow this statement."""
+        """Return the reset to append to a statement that ends the transaction."""
         if self.brief is not None and UNLOCK.encode() in statement:
             return self.brief
         return self.thorough if has_new_texts else self.usual

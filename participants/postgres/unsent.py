@@ -1,7 +1,7 @@
-"""Objects that a session holds back at the end of a transaction that it has not joined.
+"""Detect unflushed changes in sessions that were not enlisted in the active transaction.
 
-A framework's dependency may send and commit them once the function has returned, alone: so sessions
-that begin, or are given an object, in a transaction are looked at before its commit.
+A framework's dependency may flush and commit them separately after the function returns. So a
+session that begins or receives an object during a transaction is checked before the commit.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres.outsiders import PACKAGES, Outsiders, has_joined
 
 _looked_at: WeakKeyDictionary[Session, ReferenceType[GlobalTransaction]] = WeakKeyDictionary()
-"""In which transaction, which knows the session as long as it has not come to its commit."""
+"""The transaction in which each session's pre-commit check is scheduled."""
 _lock = threading.Lock()
 
 
@@ -62,7 +62,7 @@ def _begun(session: Session, _: Any, connection: Connection) -> None:
 def _given(session: Session, instance: object) -> None:
     if running() is not None:
         bind = None
-        with suppress(Exception):  # it has none yet, or the session needs more to choose
+        with suppress(Exception):  # no bind yet, or a mapper is not enough to choose one
             bind = session.get_bind(object_mapper(instance))
         if bind is not None:
             _look_at_the_end(session, bind)
@@ -73,21 +73,21 @@ def _look_at_the_end(session: Session, bind: Engine | Connection) -> None:
         transaction = beside(participant)
         if transaction is None:
             continue
-        known = _looked_at.get(session)
-        if known is not None and known() is transaction:
+        scheduled = _looked_at.get(session)
+        if scheduled is not None and scheduled() is transaction:
             continue
         if isinstance(bind, Connection) and has_joined(bind):
             continue
         _looked_at[session] = ref(transaction)
-        place = place_outside(PACKAGES)
-        transaction.before_commit(partial(_look, session, transaction, participant, place))
+        call_site = place_outside(PACKAGES)
+        transaction.before_commit(partial(_look, session, transaction, participant, call_site))
 
 
 def _look(
-    session: Session, transaction: GlobalTransaction, participant: Participant, place: str
+    session: Session, transaction: GlobalTransaction, participant: Participant, call_site: str
 ) -> None:
-    if "commit" not in vars(session) and _holds_back(session):  # else it was enlisted
-        tell(transaction, participant, place)
+    if "commit" not in vars(session) and _holds_back(session):  # `commit` is shadowed if enlisted
+        tell(transaction, participant, call_site)
 
 
 def _holds_back(session: Session) -> bool:

@@ -1,6 +1,6 @@
-"""Votes and the words in which a branch votes no: those for its caller, and those for the logs.
+"""Build votes, and the reasons for a no vote.
 
-The server's words may quote rows, so the logs have its SQLSTATE only.
+Server messages may quote row data, so the caller gets the message and the logs only the SQLSTATE.
 """
 
 from __future__ import annotations
@@ -17,24 +17,26 @@ from syncpoint.participants.postgres.statements import BranchToken, Greeting
 logger = logging.getLogger("syncpoint.postgres")
 
 FAILED = "a statement failed, or the connection was lost"
-ELSEWHERE = "what it did through foreign tables may stand in their databases: look there"
+ELSEWHERE = "its writes through foreign tables may have been committed: check those databases"
 RAW_COMMIT = "a COMMIT, ROLLBACK or RESET ALL was sent as text"
 
 
 class Refused(Exception):
-    """The branch is rolled back; `vote` is its definite no. Never leaves this package.
+    """Internal signal that a branch was rolled back and votes no.
 
-    `logged` is what may be logged of the reason.
+    Attributes:
+        vote: The ABORTED vote.
+        log_reason: The part of the reason that is safe to log.
     """
 
-    def __init__(self, reason: str, logged: str = FAILED, *, retryable: bool = False) -> None:
+    def __init__(self, reason: str, log_reason: str = FAILED, *, retryable: bool = False) -> None:
         super().__init__(reason)
-        self.logged = logged
+        self.logged = log_reason
         self.vote = Vote(VoteKind.ABORTED, reason=reason, retryable=retryable)
 
 
 def raw_commit(name: str) -> str:
-    """Why a branch cannot commit whose session does not know any more that it is this one."""
+    """Explain a no vote of a branch whose marker setting has disappeared."""
     return (
         f"{RAW_COMMIT} to {name}, so that part of the work may no longer be in the transaction: "
         "leave the end to the transactional function, use `async with connection.transaction()` "
@@ -43,20 +45,20 @@ def raw_commit(name: str) -> str:
 
 
 def changed(name: str) -> str:
-    """Why a branch does not commit together with the decision, unless the log says better."""
+    """Explain why a commit could not record the decision, if the log gives no better reason."""
     return (
         f"{name} did not take the decision: its transaction had changed its isolation level, or "
         "there are foreign tables now"
     )
 
 
-def refused(name: str, xid: Xid, why: str) -> None:
+def refused(name: str, xid: Xid, reason: str) -> None:
     """Log why a branch cannot commit."""
-    log_branch(logger, logging.DEBUG, name, xid, "refused", "%s cannot commit: %s", reason=why)
+    log_branch(logger, logging.DEBUG, name, xid, "refused", "%s cannot commit: %s", reason=reason)
 
 
 def no(name: str, xid: Xid, reply: Reply) -> Vote:
-    """The vote behind an answer to PREPARE or COMMIT that is no success."""
+    """Build the ABORTED vote for a failed PREPARE or COMMIT."""
     if reply.replication_unconfirmed:
         reason = f"no synchronous standby of {name} confirmed the branch"
         refused(name, xid, reason)
@@ -65,8 +67,8 @@ def no(name: str, xid: Xid, reply: Reply) -> Vote:
         reason = f"{name} had rolled the transaction back already"
         refused(name, xid, reason)
     else:
-        way_out = remedy(reply)
-        reason = f"{name}: {reply}" + (f": {way_out}" if way_out else "")
+        hint = remedy(reply)
+        reason = f"{name}: {reply}" + (f": {hint}" if hint else "")
         refused(name, xid, f"SQLSTATE {reply.sqlstate}")
     return Vote(VoteKind.ABORTED, reason=reason, retryable=is_retryable(reply.sqlstate))
 
@@ -77,24 +79,24 @@ def unconfirmed(name: str, xid: Xid) -> None:
 
 
 def ended_unseen(name: str, xid: Xid, reply: Reply, *, has_cursors: bool) -> Ending:
-    """How a branch without a transaction number ended whose COMMIT, after the decision, failed.
+    """Return the outcome of a read-only branch whose COMMIT failed after the decision.
 
-    Only what it was to do then can be refused, such as to send notifications.
+    Only work deferred to the commit, such as notifications, can have been lost.
     """
     if reply.connected and not is_retryable(reply.sqlstate):
-        evidence = f"what was to happen at its end, such as a notification, did not: {reply}"
+        evidence = f"work deferred to its commit, such as a notification, failed: {reply}"
         return Ending(EndingKind.HEURISTIC_ROLLBACK, evidence)
     if has_cursors:
-        evidence = f"what its cursors WITH HOLD were to do at its end may be missing: {reply}"
+        evidence = f"the commit-time work of its WITH HOLD cursors may be missing: {reply}"
         return Ending(EndingKind.HEURISTIC_HAZARD, evidence)
     evidence = f"it had written nothing; a notification that it was to send may be missing: {reply}"
     log_branch(logger, logging.WARNING, name, xid, "unconfirmed", "%s: %s", evidence=evidence)
     return Ending(EndingKind.FINISHED, evidence)
 
 
-def token(xid8: int, greeting: Greeting) -> bytes:
-    """What a stranger needs to end the branch; xid8 0 is one that wrote nothing.
+def token(xid8: int, server_info: Greeting) -> bytes:
+    """Encode the token that lets any process complete the branch; xid8 is 0 if it is read-only.
 
-    The branch has been examined, which verifies the greeting of a pooled session.
+    The pre-commit check must have run, because it verifies the server of a pooled session.
     """
-    return BranchToken.of(xid8, greeting.pinned()).encode()
+    return BranchToken.of(xid8, server_info.pinned()).encode()

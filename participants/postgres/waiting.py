@@ -1,8 +1,8 @@
-"""What waits for locks: the sessions behind a prepared branch, and what holds up one session.
+"""Diagnose lock waits: the sessions that a prepared branch blocks, and what blocks a session.
 
-Read from `pg_prepared_xacts`, `pg_locks` and `pg_stat_activity`, with the rights of any role. The
-locks of a prepared branch belong to no process, so they are found by the lock that it has on its
-own transaction number: a session that waits for a row of it waits for that very lock.
+The queries read `pg_prepared_xacts`, `pg_locks` and `pg_stat_activity` and need no special
+privileges. A prepared branch's locks belong to no process, so they are found through its lock on
+its own xid. A session that waits for one of its rows waits for that same lock.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ON_ONE_THING = """
     (waiter.locktype, waiter.database, waiter.relation, waiter.page, waiter.tuple,
      waiter.transactionid, waiter.classid, waiter.objid, waiter.objsubid)"""
 
-# `waitstart` is of version 14; before it the age of the statement has to do.
+# `waitstart` exists from version 14; before that the statement's age is used.
 _QUEUE = (
     """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks),
@@ -65,7 +65,7 @@ WHERE NOT waiter.granted AND waiter.pid IS NOT NULL
 """
 )
 
-# All that stands between a session and its lock, itself first; 0 is a prepared transaction.
+# The sessions at the head of a session's wait chain; pid 0 is a prepared transaction.
 _AHEAD = """
 WITH RECURSIVE line(pid) AS (
     SELECT pid FROM pg_stat_activity WHERE {which}
@@ -101,7 +101,7 @@ WHERE NOT waiter.granted
 _HIDDEN = "<insufficient privilege>"
 _HIDDEN_NOTE = "its query is shown to its own role, to pg_read_all_stats and to superusers"
 
-# What conflicts with what, from PostgreSQL's table of lock modes; the relation is symmetric.
+# PostgreSQL's lock conflict table: each string lists the indexes of the conflicting modes.
 _MODES = (
     "AccessShareLock",
     "RowShareLock",
@@ -116,7 +116,7 @@ _CONFLICTS = ("7", "67", "4567", "34567", "23567", "234567", "1234567", "0123456
 
 
 class Queued(msgspec.Struct, frozen=True):
-    """One session that waits for a lock; `held` are the locks of branches on the same thing."""
+    """A session that waits for a lock; `held` lists branches' locks on the same object."""
 
     session: int
     mode: str
@@ -126,43 +126,43 @@ class Queued(msgspec.Struct, frozen=True):
     held: Sequence[tuple[str, str]] = ()
 
 
-async def who_waits(name: str, source: Source, branches: Collection[Branch]) -> list[Waiter]:
-    """See `ShowsWaiters.waiting`. Raises `DatabaseUnavailable`."""
+async def who_waits(name: str, factory: Source, branches: Collection[Branch]) -> list[Waiter]:
+    """List the sessions that the branches block, or raise `DatabaseUnavailable`."""
     gids = {str(branch.xid): branch.id for branch in branches}
     try:
-        async with asyncio.timeout(ANSWER_SECONDS_MAX), onlooker(source) as looking:
-            queue = await looking.ask(_QUEUE.format(gids=array(gids)), Queued)
+        async with asyncio.timeout(ANSWER_SECONDS_MAX), onlooker(factory) as reader:
+            queue = await reader.ask(_QUEUE.format(gids=array(gids)), Queued)
     except (psycopg.Error, DatabaseUnavailable, ConfigurationError) as error:
-        why = source.location.for_people(str(error))
-        raise DatabaseUnavailable(f"{name} does not tell which sessions wait: {why}") from error
+        reason = factory.location.for_people(str(error))
+        raise DatabaseUnavailable(
+            f"could not list the waiting sessions of {name}: {reason}"
+        ) from error
     except TimeoutError as error:
-        raise DatabaseUnavailable(f"{name} does not answer") from error
+        raise DatabaseUnavailable(f"{name} does not respond") from error
     waiters = [waiter for gid, branch in gids.items() for waiter in _line(queue, gid, branch)]
-    return sorted(waiters, key=lambda each: -(each.seconds or 0))
+    return sorted(waiters, key=lambda row: -(row.seconds or 0))
 
 
 def _line(queue: Sequence[Queued], gid: str, branch: BranchId) -> Iterator[Waiter]:
-    """Who waits for the branch, then who waits for one of those, and so on."""
-    before: Mapping[int, int | None] = {
-        each.session: None for each in queue if _holds_up(gid, each)
-    }
-    seen: dict[int, int | None] = {}
-    while before:
-        seen |= before
-        before = {
-            each.session: next(b for b in each.blockers if b in before)
-            for each in queue
-            if each.session not in seen and before.keys() & set(each.blockers)
+    """Yield the sessions that the branch blocks, directly or transitively."""
+    frontier: Mapping[int, int | None] = {row.session: None for row in queue if _holds_up(gid, row)}
+    blocker_by_session: dict[int, int | None] = {}
+    while frontier:
+        blocker_by_session |= frontier
+        frontier = {
+            row.session: next(b for b in row.blockers if b in frontier)
+            for row in queue
+            if row.session not in blocker_by_session and frontier.keys() & set(row.blockers)
         }
-    for each in queue:
-        if each.session in seen:
-            hidden = each.query == _HIDDEN
+    for row in queue:
+        if row.session in blocker_by_session:
+            hidden = row.query == _HIDDEN
             yield Waiter(
                 branch,
-                each.session,
-                each.seconds,
-                "" if hidden else _shortened(each.query),
-                seen[each.session],
+                row.session,
+                row.seconds,
+                "" if hidden else _shortened(row.query),
+                blocker_by_session[row.session],
                 _HIDDEN_NOTE if hidden else "",
             )
 
@@ -171,10 +171,10 @@ def _holds_up(gid: str, waiter: Queued) -> bool:
     return any(holder == gid and _conflict(mode, waiter.mode) for holder, mode in waiter.held)
 
 
-def _conflict(held: str, wanted: str) -> bool:
-    if held not in _MODES or wanted not in _MODES:
-        return False  # a predicate lock, which nobody waits for
-    return str(_MODES.index(wanted)) in _CONFLICTS[_MODES.index(held)]
+def _conflict(held: str, requested: str) -> bool:
+    if held not in _MODES or requested not in _MODES:
+        return False  # a predicate lock, which never blocks
+    return str(_MODES.index(requested)) in _CONFLICTS[_MODES.index(held)]
 
 
 def _shortened(query: str) -> str:
@@ -186,42 +186,44 @@ async def what_holds_up(
     name: str,
     statement: str,
     process_id: int | None,
-    ask: Ask,
+    execute: Ask,
     seconds: float,
-    ours: Mapping[str, TransactionId],
+    transactions_by_pid: Mapping[str, TransactionId],
 ) -> str:
-    """Why a statement goes on for so long, as a sentence; answered within so many seconds.
+    """Explain in one sentence why a statement is still running, within `seconds`.
 
-    `process_id` is that of its session, None where a pooler hides it: then the session is known by
-    its text, as long as only one thing can be meant. `ours` are the transactions of this process,
-    by the numbers of their sessions.
+    `process_id` is None behind a pooler. The backend is then found by the statement's text, and a
+    blocker is named only if it is unambiguous. `transactions_by_pid` has this process's
+    transactions.
     """
-    shown = _shortened(statement)
-    at_work = f"{name} was still at work on `{shown}`"
-    which = f"pid = {process_id}" if process_id else _with_text(statement)
+    text = _shortened(statement)
+    running = f"{name} was still running `{text}`"
+    condition = f"pid = {process_id}" if process_id else _with_text(statement)
     try:
         async with asyncio.timeout(seconds):
-            holders = await _holders(ask, which, ours)
+            holders = await _holders(execute, condition, transactions_by_pid)
     except TimeoutError:
-        return f"{at_work}, and did not tell why"
+        return f"{running}, and the cause could not be read in time"
     except TransactionError as error:
-        return f"{at_work} ({error})"
+        return f"{running} ({error})"
     if not holders or (process_id is None and len(holders) > 1):
-        return at_work
-    return f"{name} waited for a lock in `{shown}`, held by {' and '.join(holders[:HOLDERS_SHOWN])}"
+        return running
+    return f"{name} waited for a lock in `{text}`, held by {' and '.join(holders[:HOLDERS_SHOWN])}"
 
 
-async def _holders(ask: Ask, which: str, ours: Mapping[str, TransactionId]) -> list[str]:
-    ahead = await _rows(ask, _AHEAD, which)
-    found = [_session(ours, *each) for each in ahead if each[0] != "0"]
-    if len(found) < len(ahead):
-        branches = await _rows(ask, _PREPARED_AHEAD, which)
-        found += [_prepared(gid, age) for gid, age, *modes in branches if _conflict(*modes)]
-    return found
+async def _holders(
+    execute: Ask, condition: str, transactions_by_pid: Mapping[str, TransactionId]
+) -> list[str]:
+    roots = await _rows(execute, _AHEAD, condition)
+    blockers = [_session(transactions_by_pid, *row) for row in roots if row[0] != "0"]
+    if len(blockers) < len(roots):
+        branches = await _rows(execute, _PREPARED_AHEAD, condition)
+        blockers += [_prepared(gid, age) for gid, age, *modes in branches if _conflict(*modes)]
+    return blockers
 
 
-async def _rows(ask: Ask, question: str, which: str) -> list[list[str]]:
-    reply = await ask(question.format(which=which).encode())
+async def _rows(execute: Ask, query: str, condition: str) -> list[list[str]]:
+    reply = await execute(query.format(which=condition).encode())
     return [["" if value is None else value for value in row] for row in reply.rows]
 
 
@@ -234,14 +236,18 @@ def _with_text(statement: str) -> str:
 
 
 def _session(
-    ours: Mapping[str, TransactionId],
+    transactions_by_pid: Mapping[str, TransactionId],
     pid: str,
     application: str,
     state: str,
     seconds: str,
     query: str,
 ) -> str:
-    details = [f"transaction {ours[pid]} of this process"] if pid in ours else []
+    details = (
+        [f"transaction {transactions_by_pid[pid]} of this process"]
+        if pid in transactions_by_pid
+        else []
+    )
     if application:
         details.append(f"application {one_line(application)}")
     if state:

@@ -1,8 +1,8 @@
-"""One open branch: the session it runs on, the lease its user holds, and how it is ended.
+"""One open branch of a global transaction, from BEGIN to its vote or completion.
 
-The order is: `begin` once, then either `prepare` and perhaps `commit` or `roll_back`, or
-`commit_one_phase`, or `roll_back`. The first of them ends the lease for good. Whatever happens the
-session goes back to its pool clean, or is closed.
+`begin` is called once. It is followed by `prepare` (and then perhaps `commit` or `roll_back`), by
+`commit_one_phase`, or by `roll_back`. The first of these invalidates the user's connection
+permanently. In every case the session either returns to its owner clean or is closed.
 """
 
 from __future__ import annotations
@@ -52,60 +52,69 @@ Voted = Callable[[Vote | Exception], None]
 
 
 class SessionOwner(Protocol):
-    """Where a session belongs: a pool, or the user who has enlisted it."""
+    """The owner of a server session: a pool, or the caller who enlisted it."""
 
     login_role: bytes
-    """The statement that makes the session's login role the current one again."""
+    """SQL that makes the session's login role the current role again."""
 
     def release(self, session: ServerConnection, /) -> None:
-        """Take it back, in whatever state it is."""
+        """Take the session back, in whatever state it is."""
 
     async def replace(self, session: ServerConnection, /) -> ServerConnection:
-        """A new one for one that was found dead, or raise; the dead one is then to be released."""
+        """Replace a dead session. If this raises, the caller must still release the dead one."""
 
 
 class Work:
-    """An open branch on one event loop. `lock` lets one end of it happen at a time.
+    """An open branch, bound to one event loop. `lock` serializes its state changes.
 
-    `kind` is the face on which the session is lent, under `terms`.
+    The user receives the session wrapped in a `connection_class`, which is limited by `terms`.
     """
 
     def __init__(
-        self, home: SessionOwner, xid: Xid, terms: Terms, kind: type[AnyLease], examiner: Examiner
+        self,
+        owner: SessionOwner,
+        xid: Xid,
+        terms: Terms,
+        connection_class: type[AnyLease],
+        checker: Examiner,
     ) -> None:
         self.xid = xid
         self.lock = Mutex()
         self.lease: AnyLease | None = None
         self.is_read_only = False
         self.in_doubt: InDoubt | None = None
-        """What may prepare the branch from here on: PREPARE was sent, and no answer has come."""
+        """Set while a PREPARE has no response; identifies what may still prepare the branch."""
         self.place: ServerConnection | None = None
-        """Where the prepared branch is to be ended, if it needs a connection of its own for that;
-        to be given back to its home then."""
-        self.home = home
+        """A pooler connection reserved for completing the prepared branch, if one is needed. It
+        must be returned to `owner` afterwards.
+        """
+        self.home = owner
         self._name = terms.participant
         self._terms = terms
-        self._kind = kind
-        self._examiner = examiner
+        self._kind = connection_class
+        self._examiner = checker
         self._is_called = False
         self._log_table = ""
         self._is_plain = False
-        """It began in the mode that its session has by itself."""
+        """True if the branch began with the session's default transaction modes."""
         self._session: ServerConnection | None = None
         self._begin_failed = ""
         self._has_cursors = False
-        """WITH HOLD, which may call functions that write when a read-only branch is committed."""
+        """True if WITH HOLD cursors are open; they may call writing functions at COMMIT."""
         self._ended = False
         self._leaving: asyncio.Task[None] | None = None
 
     async def begin(
-        self, session: ServerConnection, begin: statements.Begin, until: float
+        self, session: ServerConnection, begin: statements.Begin, deadline: float
     ) -> AnyLease:
-        """Send BEGIN and lend the session; a session found dead is replaced once.
+        """Send BEGIN and return the user's connection. A dead session is replaced once.
 
-        Takes the session over, whatever it raises: `TransactionAborted` with the server's answer,
-        `TransactionError` when the branch was ended meanwhile, `TimeoutError` when a pooler had no
-        connection for it `until` then, and what opening one raises.
+        Takes ownership of the session, even on failure. Connection errors propagate.
+
+        Raises:
+            TransactionAborted: The server rejected BEGIN.
+            TransactionError: The branch was ended in the meantime.
+            TimeoutError: A pooler had no server connection before `deadline`.
         """
         self._session, self._is_called = session, begin.is_called
         try:
@@ -113,10 +122,10 @@ class Work:
                 await self.lock.turn()
             try:
                 self._refuse_if_ended()
-                patience = ANSWER_SECONDS_MAX
+                timeout = ANSWER_SECONDS_MAX
                 if session.is_pooled:
-                    patience = max(until - self._terms.loop.time(), 0.0)
-                reply = await self._send_begin(session, begin, patience)
+                    timeout = max(deadline - self._terms.loop.time(), 0.0)
+                reply = await self._send_begin(session, begin, timeout)
                 if session.is_pooled and session.is_silent:
                     raise TimeoutError("the pooler had no connection")
                 if not reply.connected:
@@ -150,11 +159,11 @@ class Work:
                 self._begin_failed,
                 retryable=is_full or not reply.connected or is_retryable(reply.sqlstate),
             )
-        self._refuse_if_ended()  # while it began
+        self._refuse_if_ended()  # it may have ended during BEGIN
         self.lease = self._kind(session, self._terms)
         session.is_untidy = session.tidying is not None
         if isinstance(self.lease, BlockingLease):
-            session.channel.detach()  # from here on its user waits for it, in a thread
+            session.channel.detach()  # the user's thread polls the socket from now on
         return self.lease
 
     def _refuse_if_ended(self) -> None:
@@ -172,47 +181,49 @@ class Work:
 
     @property
     def process_id(self) -> int:
-        """Of its session at the server; 0 where it has none, or a pooler hides it."""
+        """The backend's process id, or 0 if there is no session or a pooler hides it."""
         session = self._session
         return 0 if session is None or session.is_pooled else session.greeting.process_id
 
     @property
     def at_work(self) -> tuple[ServerConnection, str] | None:
-        """The session, if the server works on something just now, and the text of that."""
-        session, lease = self._session, self.lease
+        """The session and the text of the statement that the server is running, if any."""
+        session, managed = self._session, self.lease
         if session is None or session.pgconn.transaction_status != TransactionStatus.ACTIVE:
             return None
-        answers = select.poll()
-        answers.register(session.pgconn.socket, select.POLLIN)
-        if answers.poll(0):  # and nobody has come to read them
+        poller = select.poll()
+        poller.register(session.pgconn.socket, select.POLLIN)
+        if poller.poll(0):  # the response has arrived but is still unread
             return None
-        ending = "COMMIT" if self._ended else "a statement"
+        fallback_text = "COMMIT" if self._ended else "a statement"
         if self.in_doubt is not None:
-            ending = "PREPARE TRANSACTION"
-        return session, (lease.statement if lease is not None else "") or ending
+            fallback_text = "PREPARE TRANSACTION"
+        return session, (managed.statement if managed is not None else "") or fallback_text
 
-    async def prepare(self, slots: Slots, home: Home | None = None) -> Vote:
-        """PREPARE TRANSACTION, or READ_ONLY with the branch still open.
+    async def prepare(self, slots: Slots, log_location: Home | None = None) -> Vote:
+        """Prepare the branch and return its vote.
 
-        So it is with READY, if its commit can record the decision in the log's `home`.
+        The branch stays open after a READ_ONLY vote, and after READY, which means that its commit
+        can record the decision at `log_location`. Preparing takes a slot, which is released when
+        the branch completes.
 
-        A slot is taken for it; who ends the branch gives it back. Raises `DatabaseUnavailable` when
-        the answer was lost; `in_doubt` then tells what may yet prepare the branch.
+        Raises:
+            DatabaseUnavailable: The response was lost; see `in_doubt`.
         """
         try:
             session = await self._take_sound()
-            found = await self._examine(session)
-            if found.xid8 is None and found.has_cursors and session.tidying is not None:
-                # Nobody can read them later, but the user of a session of his own can.
-                found = await self._examine(session, first=statements.WORK_OFF_CURSORS)
-        except votes.Refused as refused:
-            votes.refused(self._name, self.xid, refused.logged)
-            return refused.vote
-        if home is not None and await self._can_carry(session, home):
-            self._log_table = home.table
+            state = await self._examine(session)
+            if state.xid8 is None and state.has_cursors and session.tidying is not None:
+                # Only the owner of an enlisted session could still read these cursors later.
+                state = await self._examine(session, first=statements.WORK_OFF_CURSORS)
+        except votes.Refused as rejection:
+            votes.refused(self._name, self.xid, rejection.logged)
+            return rejection.vote
+        if log_location is not None and await self._can_carry(session, log_location):
+            self._log_table = log_location.table
             return Vote(VoteKind.READY, votes.token(0, session.greeting))
-        if found.xid8 is None:
-            self.is_read_only, self._has_cursors = True, found.has_cursors
+        if state.xid8 is None:
+            self.is_read_only, self._has_cursors = True, state.has_cursors
             return Vote(VoteKind.READ_ONLY, votes.token(0, session.greeting))
         try:
             await slots.take(self.xid.branch, self._terms.waits_end)
@@ -223,15 +234,13 @@ class Work:
         except BaseException:
             await self._leave(session)
             raise
-        self.in_doubt = VolatileXid.of(found.xid8, session.greeting)
-        # What waits for its locks may hold every other connection of a pooler.
-        keeps = session.is_pooled and session.tidying is not None and not self._is_called
+        self.in_doubt = VolatileXid.of(state.xid8, session.greeting)
+        # Transactions that wait for this branch's locks may hold all other pooler connections.
+        pin = session.is_pooled and session.tidying is not None and not self._is_called
         vote = None
         try:
-            reply = await session.ask(
-                statements.prepare(self.xid), self._patience, keeps_place=keeps
-            )
-            vote = self._read_vote(reply, found, session.greeting)
+            reply = await session.ask(statements.prepare(self.xid), self._patience, keeps_place=pin)
+            vote = self._read_vote(reply, state, session.greeting)
             return vote
         finally:
             if session.has_place and vote is not None and vote.kind is VoteKind.PREPARED:
@@ -239,38 +248,40 @@ class Work:
             else:
                 await self._leave(session)
 
-    async def _can_carry(self, session: ServerConnection, home: Home) -> bool:
-        greeting = session.greeting
-        is_home = greeting.life == home.life and greeting.identity == home.identity
-        if session.is_pooled or not home.life or not is_home:
+    async def _can_carry(self, session: ServerConnection, log_location: Home) -> bool:
+        server_info = session.greeting
+        is_log_database = (
+            server_info.life == log_location.life and server_info.identity == log_location.identity
+        )
+        if session.is_pooled or not log_location.life or not is_log_database:
             return False
-        reply = await session.ask(statements.can_carry(home.may_write))
-        carries = reply.succeeded and set(reply.rows[0]) == {"t"}
-        lease = self.lease
-        if carries and self._is_plain and lease is not None and not lease.has_set:
-            session.carries = home
-        return carries
+        reply = await session.ask(statements.can_carry(log_location.may_write))
+        can_record = reply.succeeded and set(reply.rows[0]) == {"t"}
+        managed = self.lease
+        if can_record and self._is_plain and managed is not None and not managed.has_set:
+            session.carries = log_location
+        return can_record
 
     def stay_at_once(self, home: Home) -> Vote | None:
-        """READY for a branch at rest whose session was looked at before."""
-        session, lease = self._session, self.lease
+        """Vote READY without a round trip if the branch is idle and its session was checked."""
+        session, managed = self._session, self.lease
         if (
             session is None
-            or lease is None
+            or managed is None
             or session.carries != home
             or not self._is_plain
-            or lease.has_set
-            or lease.condemned
+            or managed.has_set
+            or managed.condemned
             or self.lock.is_taken
             or session.pgconn.transaction_status != TransactionStatus.INTRANS
-            or not lease.end(OVER)
+            or not managed.end(OVER)
         ):
             return None
         self._ended, self._log_table = True, home.table
         return Vote(VoteKind.READY, votes.token(0, session.greeting))
 
     async def commit_carrying(self, write: Write) -> Ending | Vote:
-        """Commit, and record the decision, or do neither. Raises if nobody here can tell."""
+        """Commit and record the decision atomically; raise if the outcome is unknown."""
         session = self._take()
         if session is None:
             return Vote(VoteKind.ABORTED, reason=f"the connection to {self._name} was lost")
@@ -280,11 +291,11 @@ class Work:
             reply = await session.ask(statement, self._patience)
         finally:
             await self._leave(session)
-        meaning = read_commit(reply)
-        if meaning is Meaning.DONE and not reply.replication_unconfirmed:
+        response = read_commit(reply)
+        if response is Meaning.DONE and not reply.replication_unconfirmed:
             self.in_doubt = None
             return FINISHED
-        if meaning is Meaning.NO:
+        if response is Meaning.NO:
             self.in_doubt, session.carries = None, None
             if reply.table == self._log_table:
                 return Vote(VoteKind.ABORTED, reason=votes.changed(self._name), retryable=True)
@@ -292,81 +303,83 @@ class Work:
         raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
 
     def prepare_at_once(self, slots: Slots) -> Send | None:
-        """The same in one exchange, for a branch that is at rest and has certainly written.
+        """Return a function that checks and prepares the branch in one round trip.
 
-        None where that is not so or no slot is free, and only the lease is over then. Whether part
-        of the work was committed by text is seen when the branch is prepared: it votes no all the
-        same, and its rollback ends what is prepared.
+        Returns None unless the branch is idle, is known to have written and gets a slot; the user's
+        connection may have been invalidated by then. A raw COMMIT is detected only after the
+        PREPARE. The branch then votes no, and its rollback removes the prepared transaction.
         """
-        session, lease = self._session, self.lease
+        session, managed = self._session, self.lease
         if (
             session is None
-            or lease is None
+            or managed is None
             or self.lock.is_taken
-            or not lease.has_written
-            or lease.condemned
+            or not managed.has_written
+            or managed.condemned
             or session.is_pooled
             or not session.greeting.process_began_us
             or session.pgconn.transaction_status != TransactionStatus.INTRANS
-            or not lease.end(OVER)
+            or not managed.end(OVER)
             or not slots.try_take(self.xid.branch)
         ):
             return None
         self._ended = True
         return partial(self._send_prepare, session)
 
-    def _send_prepare(self, session: ServerConnection, voted: Voted) -> None:
+    def _send_prepare(self, session: ServerConnection, on_vote: Voted) -> None:
         self.in_doubt = session.greeting
         role, unlock = self.home.login_role, session.will_tidy_briefly()
         statement = statements.examine_and_prepare(self.xid, role, unlock=unlock)
-        session.send(statement, partial(self._prepared, session, voted), self._patience)
+        session.send(statement, partial(self._prepared, session, on_vote), self._patience)
 
-    def _prepared(self, session: ServerConnection, voted: Voted, reply: Reply) -> None:
-        answer: Vote | Exception
+    def _prepared(self, session: ServerConnection, on_vote: Voted, reply: Reply) -> None:
+        result: Vote | Exception
         try:
-            answer = self._read_vote(reply, None, session.greeting)
+            result = self._read_vote(reply, None, session.greeting)
         except TransactionError as error:
-            answer = error
-        if not isinstance(answer, Vote) or answer.kind is not VoteKind.PREPARED:
-            session.is_untidy = session.tidying is not None  # of text that committed, for instance
+            result = error
+        if not isinstance(result, Vote) or result.kind is not VoteKind.PREPARED:
+            session.is_untidy = session.tidying is not None  # e.g. state left by a raw COMMIT
         if isinstance(self.in_doubt, Greeting):
-            session.close()  # the rollback will end it on the server, so nobody else may have it
+            session.close()  # the rollback will terminate its backend, so it must not be reused
         if session.is_clean or not session.is_connected:
             self._give_back()
-            voted(answer)
+            on_vote(result)
             return
 
         async def leave() -> None:
             try:
                 await self._leave(session)
             finally:
-                voted(answer)
+                on_vote(result)
 
         self._leaving = asyncio.get_running_loop().create_task(leave())
 
-    def _read_vote(self, reply: Reply, found: Examination | None, greeting: Greeting) -> Vote:
-        meaning = read_prepare(reply)
-        if meaning is Meaning.NO:
+    def _read_vote(self, reply: Reply, state: Examination | None, server_info: Greeting) -> Vote:
+        response = read_prepare(reply)
+        if response is Meaning.NO:
             if not reply.replication_unconfirmed:
                 self.in_doubt = None
-            elif found is None:
-                self.in_doubt = VolatileXid.of(Examination.read_writer(reply).xid8 or 0, greeting)
+            elif state is None:
+                self.in_doubt = VolatileXid.of(
+                    Examination.read_writer(reply).xid8 or 0, server_info
+                )
             return votes.no(self._name, self.xid, reply)
-        if meaning is Meaning.BUG:
+        if response is Meaning.BUG:
             raise ProtocolError(f"{self._name} answered PREPARE of {self.xid}: {reply}")
-        if meaning is not Meaning.DONE:
+        if response is not Meaning.DONE:
             raise DatabaseUnavailable(
                 f"{self._name} was lost while it prepared branch {self.xid}: {reply}"
             )
         self.in_doubt = None
-        found = found or Examination.read_writer(reply)
-        if found.marker != str(self.xid):  # the rollback of a branch that votes no ends it
+        state = state or Examination.read_writer(reply)
+        if state.marker != str(self.xid):  # the rollback that follows removes the prepared branch
             votes.refused(self._name, self.xid, votes.RAW_COMMIT)
             return Vote(VoteKind.ABORTED, reason=votes.raw_commit(self._name))
-        return Vote(VoteKind.PREPARED, votes.token(found.xid8 or 0, greeting))
+        return Vote(VoteKind.PREPARED, votes.token(state.xid8 or 0, server_info))
 
     async def commit(self) -> Ending:
-        """COMMIT of a read-only branch, after the decision: its notifications leave now."""
+        """Commit a read-only branch after the decision, which sends its notifications."""
         session = self._take()
         if session is None:
             reply = Reply(connected=False)
@@ -379,18 +392,19 @@ class Work:
             return FINISHED
         return votes.ended_unseen(self._name, self.xid, reply, has_cursors=self._has_cursors)
 
-    async def commit_one_phase(self, finisher: Finisher) -> tuple[Verdict, str, bool]:
-        """COMMIT as the decision. A lost answer is asked for until the server tells.
+    async def commit_one_phase(self, completer: Finisher) -> tuple[Verdict, str, bool]:
+        """Commit without preparing. After a lost response, query the server for the outcome.
 
-        Raises `DatabaseUnavailable` only if nobody can tell what has taken effect.
+        Raises:
+            DatabaseUnavailable: The outcome cannot be determined.
         """
         try:
             session = await self._take_sound()
-            found = await self._examine(session)
-        except votes.Refused as refused:
-            votes.refused(self._name, self.xid, refused.logged)
-            return Verdict.ABORT, refused.vote.reason, refused.vote.retryable
-        pooled, greeting = session.is_pooled, session.greeting
+            state = await self._examine(session)
+        except votes.Refused as rejection:
+            votes.refused(self._name, self.xid, rejection.logged)
+            return Verdict.ABORT, rejection.vote.reason, rejection.vote.retryable
+        pooled, server_info = session.is_pooled, session.greeting
         try:
             reply = await session.ask(statements.COMMIT_ONE_PHASE, self._patience)
         finally:
@@ -399,33 +413,35 @@ class Work:
             case Meaning.DONE:
                 if reply.replication_unconfirmed:
                     votes.unconfirmed(self._name, self.xid)
-                    await confirm_commit(finisher, self._name, self.xid, greeting)
+                    await confirm_commit(completer, self._name, self.xid, server_info)
                 return Verdict.COMMIT, "", False
             case Meaning.IN_DOUBT:
                 lost = f"{self._name} was lost at the commit ({reply})"
-                return await learn_commit(finisher, self.xid, found, greeting, lost, pooled=pooled)
+                return await learn_commit(
+                    completer, self.xid, state, server_info, lost, pooled=pooled
+                )
         vote = votes.no(self._name, self.xid, reply)
-        by_the_only_one = found.foreign_servers == 1 and is_refusal_elsewhere(reply)
-        if found.writes_elsewhere and not by_the_only_one:
+        rejected_by_only_server = state.foreign_servers == 1 and is_refusal_elsewhere(reply)
+        if state.writes_elsewhere and not rejected_by_only_server:
             raise DatabaseUnavailable(f"{vote.reason}, and {votes.ELSEWHERE}")
         return Verdict.ABORT, vote.reason, vote.retryable
 
     async def roll_back(self) -> None:
-        """ROLLBACK if the session is idle, else close it, which rolls back as well."""
+        """Send ROLLBACK if the session is idle; otherwise close it, which also rolls back."""
         session = self._take()
         if session is not None:
             await self._leave(session)
 
-    def lose(self, why: str) -> None:
-        """Close the session at once; what was not prepared is rolled back by the server."""
+    def lose(self, reason: str) -> None:
+        """Close the session immediately; the server rolls back unprepared work."""
         self._ended = True
         if self.lease is not None:
-            self.lease.lose(why)
+            self.lease.lose(reason)
         self._give_back()
 
     @property
     def _patience(self) -> float:
-        """How long a commit or prepare may take, in seconds: the deadline ends it elsewhere."""
+        """Seconds to wait for COMMIT or PREPARE. The deadline itself is enforced elsewhere."""
         return max(self._terms.seconds_left + 1.0, ANSWER_SECONDS_MAX)
 
     def _beginning(self, session: ServerConnection, begin: statements.Begin) -> bytes:
@@ -435,43 +451,44 @@ class Work:
         return begin.statement(with_modes, self.xid, session.greeting, idle_limit_ms)
 
     async def _take_sound(self) -> ServerConnection:
-        """End the lease and take its session.
+        """Invalidate the user's connection and return its session.
 
-        Raises `Refused`, with everything rolled back, if its branch cannot commit.
+        Raises:
+            BranchRejected: The branch cannot commit and has been rolled back.
         """
-        lease = self.lease
+        managed = self.lease
         session = self._take()
-        if session is None or lease is None:
-            failure = lease.failure if lease is not None else self._begin_failed
+        if session is None or managed is None:
+            failure = managed.failure if managed is not None else self._begin_failed
             raise votes.Refused(
                 failure or f"the connection to {self._name} was lost",
-                retryable=not failure or lease is None or lease.failure_is_retryable,
+                retryable=not failure or managed is None or managed.failure_is_retryable,
             )
         status = session.pgconn.transaction_status
-        refused = None
-        if lease.condemned:
-            refused = votes.Refused(lease.condemned, retryable=lease.failure_is_retryable)
+        rejection = None
+        if managed.condemned:
+            rejection = votes.Refused(managed.condemned, retryable=managed.failure_is_retryable)
         elif status == TransactionStatus.INERROR:
-            refused = votes.Refused(
-                f"a statement on {self._name} failed and the error was swallowed: {lease.failure}",
-                retryable=lease.failure_is_retryable,
+            rejection = votes.Refused(
+                f"a statement on {self._name} failed and the error was swallowed: "
+                f"{managed.failure}",
+                retryable=managed.failure_is_retryable,
             )
         elif status == TransactionStatus.IDLE:
-            refused = votes.Refused(votes.raw_commit(self._name), votes.RAW_COMMIT)
-        if refused is not None:
+            rejection = votes.Refused(votes.raw_commit(self._name), votes.RAW_COMMIT)
+        if rejection is not None:
             await self._leave(session)
-            raise refused
+            raise rejection
         return session
 
     async def _examine(self, session: ServerConnection, first: bytes = b"") -> Examination:
-        """See whether the branch can be committed at all, and make it ready.
+        """Run the SQL `first`, then check that the branch can commit and make it ready.
 
-        `first` is what it has to do before that.
-
-        Raises `Refused`, with everything rolled back.
+        Raises:
+            BranchRejected: The branch cannot commit and has been rolled back.
         """
         try:
-            found = await self._examiner.examine(
+            state = await self._examiner.examine(
                 session,
                 self._terms,
                 self.home.login_role,
@@ -483,29 +500,32 @@ class Work:
         except BaseException:
             await self._leave(session)
             raise
-        return found
+        return state
 
     def _take(self) -> ServerConnection | None:
-        """End the lease and take its session; None, and closed, if it is busy, lost or gone."""
+        """Invalidate the user's connection and return its session, or None if it is unusable.
+
+        A session that is busy or lost is closed.
+        """
         self._ended = True
-        session, lease = self._session, self.lease
-        if session is None or lease is None:
+        session, managed = self._session, self.lease
+        if session is None or managed is None:
             return None
-        if lease.end(OVER):
+        if managed.end(OVER):
             return session
-        if lease.is_lost:
-            lease.lose("the connection was lost")
+        if managed.is_lost:
+            managed.lose("the connection was lost")
         else:
-            lease.failure = (
+            managed.failure = (
                 f"a statement was still running on {self._name} when its transaction ended: wait "
                 "for every task and thread that uses the connection before the function returns"
             )
-            lease.lose("a statement was still running on it when its transaction ended")
+            managed.lose("a statement was still running on it when its transaction ended")
         self._give_back()
         return None
 
     async def _leave(self, session: ServerConnection) -> None:
-        """Bring the session back to rest and give it back; it is closed if that fails."""
+        """End any transaction, reset the session and release it. It is closed if that fails."""
         self._session = session
         status = session.pgconn.transaction_status
         try:
@@ -515,7 +535,7 @@ class Work:
                 await session.ask(end, ROLLBACK_SECONDS_MAX)
                 if session.tidying is None and session.is_clean:
                     await session.deallocate_for_owner(ROLLBACK_SECONDS_MAX)
-            elif session.is_connected and session.is_untidy:  # the server has rolled back by itself
+            elif session.is_connected and session.is_untidy:  # the server has already rolled back
                 await session.ask(statements.NOTHING, ROLLBACK_SECONDS_MAX)
         finally:
             self._give_back()
