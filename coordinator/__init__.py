@@ -1,4 +1,4 @@
-"""Atomic commitment over several databases, through crashes: the public names."""
+"""Public API of the coordinator: crash-safe atomic commit across databases."""
 
 from __future__ import annotations
 

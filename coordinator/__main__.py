@@ -1,4 +1,4 @@
-"""`python -m coordinator` is the same program as `syncpoint`."""
+"""Entry point for `python -m coordinator`, equivalent to the `syncpoint` command."""
 
 from __future__ import annotations
 

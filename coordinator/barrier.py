@@ -1,12 +1,12 @@
-"""PORT: a database in which a saga's step and the fact that it happened commit together.
+"""Barrier interface: commit a saga step's effect atomically with a record that the step ran.
 
-For steps whose work is one local transaction, without two-phase commit. The function of such a step
-opens a *barrier* on a connection of its own: a transaction whose first statement inserts a row that
-is named after the operation. So the effect and the row commit together, once; whoever comes second
-finds the row, with the result. Who has to know that an operation will never happen any more, before
-it is compensated, *closes* it: by a row of his own.
+Barriers serve steps whose work is one local transaction, without two-phase commit. The step
+function opens a *barrier* on its own connection: a transaction whose first statement inserts a row
+that identifies the operation. The effect and the row therefore commit together, exactly once, and a
+later attempt finds the row with the stored result. Before compensating, the saga engine *closes*
+the operation by inserting a row itself, which guarantees that the operation can no longer happen.
 
-`participants` implement it and `saga` uses it; neither imports the other.
+`participants` implements this interface and `saga` uses it. Neither imports the other.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from syncpoint.coordinator.participant import Finding
 
 
 class BarrierRow(msgspec.Struct, frozen=True):
-    """Names an operation of a step: its work, or its compensation."""
+    """The key of one operation of a saga step: either its action or its compensation."""
 
     run: RunId
     step: str
@@ -30,10 +30,13 @@ class BarrierRow(msgspec.Struct, frozen=True):
 
 
 class OperationOver(BaseException):
-    """Raised by entering a barrier: the operation has happened, or was closed.
+    """Raised on entering a barrier whose operation has already happened or was closed.
 
-    `result` is that of the one that happened, None if it was closed. It is no `Exception`, so that
-    the step's function does not take it for one: whoever called the function handles it.
+    Derives from `BaseException` so that the step function does not catch it by accident. The saga
+    engine handles it.
+
+    Attributes:
+        result: The stored result of the operation, or None if it was closed.
     """
 
     def __init__(self, result: bytes | None) -> None:
@@ -42,17 +45,24 @@ class OperationOver(BaseException):
 
 
 class Effect(Protocol):
-    """What happens inside a barrier."""
+    """The handle that a step function receives on entering a barrier."""
 
     def result(self, value: bytes) -> None:
-        """Keep the operation's result with its effect; the last one counts, b"" without any."""
+        """Store the operation's result in the same transaction as its effect.
+
+        Args:
+            value: The encoded result. The last call wins. Without a call the result is `b""`.
+        """
 
 
 class Barrier(Protocol):
-    """A block that is one local transaction: `async with`, or `with` in a synchronous function.
+    """A context manager, asynchronous or synchronous, that wraps one local transaction.
 
-    Entering raises `OperationOver`, `ConfigurationError` for a connection that cannot serve, and
-    what the database raises. An exception that leaves the block undoes all of it.
+    An exception that leaves the block rolls the transaction back. Database errors propagate.
+
+    Raises:
+        OperationAlreadyFinished: On entry, if the operation has happened or was closed.
+        ConfigurationError: On entry, if the connection is unsuitable.
     """
 
     async def __aenter__(self) -> Effect: ...
@@ -75,48 +85,79 @@ class Barrier(Protocol):
 
 
 class Barriers(Protocol):
-    """The rows of one database. Called on the coordinator's event loop, while it is open.
+    """The barrier rows of one database.
 
-    Every method raises `ConfigurationError` when a person must change something first, and
-    `TransactionError` when the database does not answer: ask again.
+    Methods are called on the coordinator's event loop while the coordinator is open.
+
+    Raises:
+        ConfigurationError: From any method, if an operator must fix something first.
+        TransactionError: From any method, if the database does not respond. Retrying is safe.
     """
 
     async def barrier(self, row: BarrierRow, *, timeout: float) -> Callable[[Any], Barrier]:
-        """What the step's function enters once, with a connection of its own, in any thread.
+        """Create the barrier for an operation. Must be called before the step function is.
 
-        `timeout` in seconds from now is the deadline of its transaction, which the server itself
-        ends when the function only sleeps. To be asked for before the function is called.
+        Args:
+            row: The operation.
+            timeout: Seconds from now until the transaction's deadline. The server enforces the
+                deadline even if the step function is idle.
+
+        Returns:
+            A function that takes the step's own connection and returns the barrier. The barrier can
+            be entered once, in any thread.
         """
 
     async def close(self, row: BarrierRow) -> bytes | None:
-        """See to it that the operation happens no more; returns its result if it has happened.
+        """Ensure that an operation can no longer happen.
 
-        None is definite. Raises `TransactionError` while it is still under way: ask again.
+        Args:
+            row: The operation.
+
+        Returns:
+            The stored result if the operation has happened, or None if it never will.
+
+        Raises:
+            TransactionError: The operation is still in progress. Retry later.
         """
 
     def is_outage(self, error: BaseException) -> bool:
-        """Whether a function raised this because the database was away or busy.
+        """Classify an exception raised by a step function.
 
-        Such a call says nothing about the step: it is to be repeated, and counts as no attempt.
+        Args:
+            error: The exception.
+
+        Returns:
+            True if the database was unreachable or busy. Such a call says nothing about the step,
+            so it is repeated and does not count as an attempt.
         """
 
     async def forget(self, before: RunId, limit: int) -> int:
-        """Delete up to `limit` rows of runs before that one; returns how many.
+        """Purge the rows of old saga runs, and reject all further operations of those runs.
 
-        No operation of such a run can happen any more from now on. The log must have forgotten all
-        of them, and no later saga may draw an earlier run.
+        The decision log must already have purged these runs, and no new saga may get an earlier run
+        id.
+
+        Args:
+            before: Only rows of runs with a smaller id are deleted.
+            limit: Maximum number of rows to delete.
+
+        Returns:
+            The number of deleted rows.
         """
 
     async def check(self) -> Finding | None:
-        """Whether barriers can be used, for `syncpoint check`; None if the database is away.
+        """Report whether barriers can be used, for `syncpoint check`.
 
-        Changes nothing, and may be called whether the participant is open or not.
+        Read-only. The participant need not be open.
+
+        Returns:
+            The finding, or None if the database is unreachable.
         """
 
 
 @runtime_checkable
 class HasBarriers(Protocol):
-    """A participant that a step can name as its `barrier`."""
+    """A participant that can be passed as the `barrier` option of a saga step."""
 
     @property
     def name(self) -> str: ...

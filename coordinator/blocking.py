@@ -1,8 +1,8 @@
-"""`coordinator.blocking`: the same verbs for synchronous callers.
+"""The synchronous API of the coordinator, available as `coordinator.blocking`.
 
-There is one engine, on one event loop. Where the coordinator is open on a loop of another thread,
-an application's for instance, that loop is used; else the first use opens it on a loop in a thread
-of its own, and the end of the process closes it. So Flask, Django and scripts need no hook.
+A coordinator has one engine on one event loop. If it is already open on the loop of another thread,
+that loop is used. Otherwise the first call opens it on a loop in a background thread, and it is
+closed at process exit. Flask, Django and scripts therefore need no startup hook.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class BlockingCoordinator:
-    """A coordinator's verbs for threads; made by `Coordinator`. Every thread may use it at once.
+    """The synchronous, thread-safe API of a `Coordinator`, available as `coordinator.blocking`.
 
-    Every verb raises `TransactionError` on a thread whose event loop runs, which it would stop.
+    Every method raises `TransactionError` in a thread with a running event loop, because it would
+    block that loop.
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -62,14 +63,19 @@ class BlockingCoordinator:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
         self.close()
 
     def open(self) -> None:
-        """Open now what the first use would open; see `Coordinator.open` for what it raises."""
+        """Open the coordinator now instead of on first use.
+
+        Raises:
+            LogUnavailable: The decision log did not respond.
+            ConfigurationError: The log or a participant is misconfigured.
+        """
         refuse_on_a_running_loop("coordinator.blocking.open()")
         with self._lock:
             self._closed = False
@@ -78,27 +84,27 @@ class BlockingCoordinator:
             self._open_own()
 
     def close(self) -> None:
-        """Let running second phases end and release everything. Harmless when closed.
+        """Wait for transactions in phase two, then release all resources. Idempotent.
 
-        A coordinator that an event loop of somebody else has opened stays open there.
+        Does not close a coordinator that was opened on the application's own event loop.
         """
         refuse_on_a_running_loop("coordinator.blocking.close()")
         with self._lock:
             self._closed = True
-            own, self._own = (None if self._was_forked else self._own), None
-            if own is None:
+            loop_thread, self._own = (None if self._was_forked else self._own), None
+            if loop_thread is None:
                 return
             atexit.unregister(self.close)
             try:
-                own.run(self._coordinator.close())
+                loop_thread.run(self._coordinator.close())
             finally:
-                own.stop()
+                loop_thread.stop()
 
     def _loop(self) -> asyncio.AbstractEventLoop:
-        """The loop on which the coordinator is open; opens it when it is not open at all."""
-        open_on = self._coordinator.loop
-        if open_on is not None:
-            return open_on
+        """Return the coordinator's event loop, opening the coordinator if necessary."""
+        current_loop = self._coordinator.loop
+        if current_loop is not None:
+            return current_loop
         with self._lock:
             if self._closed:
                 raise TransactionError(
@@ -111,18 +117,18 @@ class BlockingCoordinator:
                 )
             if self._coordinator.loop is None:
                 self._open_own()
-            own = self._own
-        assert own is not None
-        return own.loop
+            loop_thread = self._own
+        assert loop_thread is not None
+        return loop_thread.loop
 
     @property
     def how_to_close(self) -> str:
-        """For messages: what ends the opening that there is now."""
+        """A hint for error messages on how to close the coordinator, given how it was opened."""
         if self._own is None:
             return (
-                "one event loop has it at a time. For calls from several threads write ordinary "
-                "functions (`def`), which work in any thread; or close it there before you open it "
-                "here"
+                "it can be open on only one event loop at a time. For calls from several threads "
+                "write synchronous functions (`def`), which work in any thread; or close it "
+                "there before you open it here"
             )
         return (
             "a synchronous call has opened it, so call coordinator.blocking.close() before the "
@@ -136,19 +142,27 @@ class BlockingCoordinator:
     def _open_own(self) -> None:
         if self._coordinator.loop is not None:
             return
-        own = LoopThread("syncpoint")
+        loop_thread = LoopThread("syncpoint")
         try:
-            own.run(self._coordinator.open())
+            loop_thread.run(self._coordinator.open())
         except BaseException:
-            own.stop()
+            loop_thread.stop()
             raise
-        self._own, self._process = own, os.getpid()
+        self._own, self._process = loop_thread, os.getpid()
         atexit.register(self.close)
 
-    # The port `Home` of a synchronous scope.
+    # Implementation of `LoopHost`, for synchronous transactions.
 
     def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = STILL_SECONDS) -> _T:
-        """Run a coroutine on the coordinator's loop and wait for it; see `run_on`."""
+        """Run a coroutine on the coordinator's event loop, opening the coordinator if necessary.
+
+        Args:
+            coroutine: The coroutine to run.
+            seconds: How long the loop may be unresponsive before the call fails.
+
+        Returns:
+            The coroutine's result.
+        """
         try:
             loop = self._loop()
         except BaseException:
@@ -157,9 +171,10 @@ class BlockingCoordinator:
         return run_on(loop, coroutine, seconds)
 
     def engine(self) -> Engine:
+        """Return the coordinator's engine. See `Coordinator.engine`."""
         return self._coordinator.engine()
 
-    # The verbs.
+    # Synchronous counterparts of the methods of `Coordinator`.
 
     def transaction(
         self,
@@ -168,9 +183,21 @@ class BlockingCoordinator:
         key: str | None = None,
         propagation: str = "required",
     ) -> BlockingScope:
-        """`with coordinator.blocking.transaction() as txn:`; see `Coordinator.transaction`.
+        """Create a transaction block: `with coordinator.blocking.transaction() as txn:`.
 
-        At the deadline the body's connections are cut, since a thread cannot be cancelled.
+        Behaves like `Coordinator.transaction`, except that a thread cannot be cancelled: at the
+        deadline the block's connections are closed instead.
+
+        Args:
+            timeout: Seconds allowed for the block and its commit. Default: `Settings.timeout`.
+            key: An idempotency key.
+            propagation: `required`, `requires_new` or `mandatory`.
+
+        Returns:
+            A context manager that yields the `GlobalTransaction`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
         """
         return BlockingScope(self, self._coordinator.options(timeout, key, propagation))
 
@@ -193,41 +220,96 @@ class BlockingCoordinator:
     ) -> Callable[[F], F]: ...
 
     def transactional(self, function: Any = None, /, **how: Any) -> Any:
-        """As `Coordinator.transactional`, which knows an ordinary function by itself.
+        """Like `Coordinator.transactional`, but accept only synchronous functions.
 
-        Raises `ConfigurationError` for a coroutine function.
+        Args:
+            function: The function, when the decorator is used without parentheses.
+            **how: The options of `Coordinator.transactional`.
+
+        Returns:
+            The decorated function, or a decorator if `function` is omitted.
+
+        Raises:
+            ConfigurationError: The function is a coroutine function, or an option is invalid.
         """
         decorate = self._coordinator.transactional(**how)
 
-        def checked(each: F) -> F:
-            if inspect.iscoroutinefunction(each):
+        def checked(target: F) -> F:
+            if inspect.iscoroutinefunction(target):
                 raise ConfigurationError(
-                    f"{name_of(each)} is a coroutine function: use @coordinator.transactional"
+                    f"{name_of(target)} is a coroutine function: use @coordinator.transactional"
                 )
-            return decorate(each)
+            return decorate(target)
 
         return checked if function is None else checked(function)
 
     def lock(self, *names: str, ttl: float = 30.0, wait: float | None = None) -> BlockingLock:
-        """`with coordinator.blocking.lock("stock/17") as lock:`; see `Coordinator.lock`."""
+        """Create a lock block: `with coordinator.blocking.lock("stock/17") as lock:`.
+
+        See `Coordinator.lock` for the guarantees.
+
+        Args:
+            *names: The names of the locks to acquire together.
+            ttl: Seconds after which the lock expires unless it is renewed.
+            wait: Seconds to wait for the lock. By default, do not wait.
+
+        Returns:
+            A context manager that acquires and releases the lock.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+        """
         refuse_on_a_running_loop("coordinator.blocking.lock()")
         times = self._coordinator.lock_times(ttl, wait)
         return BlockingLock(self._coordinator, names, *times)
 
     def status(self, transaction: str) -> Status:
-        """What the log says of an id; see `Coordinator.status`."""
+        """Look up the status of a transaction. See `Coordinator.status`.
+
+        Args:
+            transaction: The transaction id.
+
+        Returns:
+            The status according to the decision log.
+
+        Raises:
+            ValueError: `transaction` is not a transaction id.
+            LogUnavailable: The decision log did not respond.
+        """
         return self._ask("status()", lambda: self._coordinator.status(transaction))
 
     def abort(self, transaction: str) -> Status:
-        """Propose abort and answer what stands; see `Coordinator.abort`."""
+        """Abort a transaction unless it is already decided. See `Coordinator.abort`.
+
+        Args:
+            transaction: The transaction id.
+
+        Returns:
+            The resulting status, which may be `COMMITTED`.
+
+        Raises:
+            ValueError: `transaction` is not a transaction id.
+            LogUnavailable: The abort may or may not be recorded. Retrying is safe.
+        """
         return self._ask("abort()", lambda: self._coordinator.abort(transaction))
 
     def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
     ) -> Round:
-        """One round of the sweep, now; see `Coordinator.recover`."""
+        """Run one recovery sweep now. See `Coordinator.recover`.
+
+        Args:
+            progress: Called with the number of processed transactions and the total.
+            dry_run: Only observe, and change nothing.
+
+        Returns:
+            The result of the sweep.
+
+        Raises:
+            LogUnavailable: The decision log did not respond.
+        """
         return self._ask("recover()", lambda: self._coordinator.recover(progress, dry_run=dry_run))
 
-    def _ask(self, verb: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        refuse_on_a_running_loop(f"coordinator.blocking.{verb}")
+    def _ask(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        refuse_on_a_running_loop(f"coordinator.blocking.{method}")
         return self.run(call())

@@ -1,9 +1,8 @@
-"""Frozen settings, and the file `syncpoint.toml` that every command reads.
+"""Settings, and loading of the configuration file `syncpoint.toml`.
 
-`Settings.validate` checks each field and the relations between them, at one place and before
-anything begins; a wrong one is answered by `ConfigurationError` with the field, the value and the
-fix, an unknown one with the name that was probably meant. The whole file is checked, whichever
-command reads it.
+Validation happens in one place, before anything starts. An invalid field raises
+`ConfigurationError` with the field, the value and the fix. An unknown field raises it with the
+closest known name. Every command validates the whole file.
 """
 
 from __future__ import annotations
@@ -34,54 +33,61 @@ _PATH = re.compile(r"(/(?!\.+(/|$))[A-Za-z0-9_.~-]+)*")
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Limits, and times in seconds. The defaults suit transactions of milliseconds to minutes."""
+    """Limits and timeouts, in seconds. Defaults suit transactions of milliseconds to minutes."""
 
     timeout: float = 30.0
-    """The deadline of a transaction that is given none."""
+    """The default timeout of a transaction."""
     timeout_max: float = 300.0
-    """The longest deadline a transaction may ask for; the same in every process of a cluster."""
+    """The largest timeout a transaction may request. Must be the same throughout a cluster."""
     retention: float = 900.0
-    """How long a finished record is kept at least; more than twice the longest deadline."""
+    """Minimum retention of a finished record. Must exceed twice the largest timeout."""
     key_retention: float = 86_400.0
-    """How long idempotency keys are kept: a key commits once within that time."""
+    """How long idempotency keys are retained. A key commits only once within that time."""
     saga_retention: float = 86_400.0
-    """How long an ended saga is kept, with its result."""
+    """How long a finished saga and its result are retained."""
     saga_id_retention: float = 31_536_000.0
-    """How long the id that a caller gave to a saga stays used after the saga's end."""
+    """How long a caller-supplied saga id stays reserved after the saga has finished."""
     absence_limit: float = 604_800.0
-    """How long forgetting waits for a participant that no process has swept."""
+    """How long purging waits for a participant that no process has swept."""
     sweep_interval: float = 1.0
-    """The pause between two rounds of the sweep."""
+    """The delay between two recovery sweeps."""
     scan_timeout: float = 3.0
-    """How long a round waits for one participant to list its branches."""
+    """How long a sweep waits for one participant to list its branches."""
     beat_interval: float = 0.5
-    """How often a member reports that it lives, and which transactions it drives."""
+    """How often a member sends a heartbeat, which lists its in-flight transactions."""
     failure_detection_timeout: float = 1.0
     """How long a member of a shared log may be silent before others take over its work."""
     active_most: int = 20
-    """How many transactions may work in databases at once; more, if the databases are far away."""
+    """How many transactions may use the databases concurrently. Grows with database latency."""
     saga_threads: int = 100
-    """How many steps of sagas run at once that are ordinary functions, each in a thread."""
+    """How many synchronous saga steps run concurrently, each in a thread."""
     drain_timeout: float = 10.0
-    """How long closing waits for second phases that are running."""
+    """How long closing waits for transactions in phase two."""
     retry_first: float = 0.05
-    """The first pause before a failed second phase is tried again; it doubles, with jitter."""
+    """The initial backoff before a failed phase two is retried. Doubles each time, with jitter."""
     retry_most: float = 5.0
-    """The longest such pause."""
+    """The maximum backoff between such retries."""
     unenlisted_work: Unenlisted = "warn"
-    """For writes beside the transaction, without `enlist`: `warn`, `refuse` or `allow` them."""
+    """The policy for writes that bypass the transaction: `warn`, `refuse` or `allow`."""
     detect_missing_await: bool = True
     """Whether a discarded coroutine fails its transaction or saga; uses a process-wide hook."""
     detect_saga_io: bool = True
     """Whether I/O in a running saga function is rejected; uses process-wide hooks."""
 
     def validate(self) -> Settings:
-        """Return self; raises `ConfigurationError` for the first field that cannot work."""
-        for field, things in (("active_most", "transactions"), ("saga_threads", "threads")):
+        """Check each field and the constraints between fields.
+
+        Returns:
+            These settings, unchanged.
+
+        Raises:
+            ConfigurationError: For the first invalid field.
+        """
+        for field, unit in (("active_most", "transactions"), ("saga_threads", "threads")):
             value = getattr(self, field)
             if not isinstance(value, int) or value < 1:
                 raise ConfigurationError(
-                    f"setting {field} is {value!r}: give a whole number of {things}"
+                    f"setting {field} is {value!r}: give a whole number of {unit}"
                 )
         if self.unenlisted_work not in get_args(Unenlisted):
             raise ConfigurationError(
@@ -131,7 +137,7 @@ def enabled_checks(settings: Settings) -> frozenset[str]:
 
 
 class ParticipantConfig(msgspec.Struct, frozen=True):
-    """One `[participants.NAME]` table: its kind, and the options of that kind."""
+    """One `[participants.NAME]` table: the participant's kind and its options."""
 
     name: str
     kind: str
@@ -139,39 +145,46 @@ class ParticipantConfig(msgspec.Struct, frozen=True):
 
 
 class Serve(msgspec.Struct, frozen=True):
-    """The table `[serve]`: where the daemon answers HTTP, and to whom."""
+    """The `[serve]` table: the daemon's HTTP address and access rules."""
 
     host: str = "127.0.0.1"
     port: int = 7979
     certificate: str = ""
-    """The file of the certificate that browsers are shown, with its chain, in PEM."""
+    """The PEM file of the TLS certificate, with its chain."""
     key: str = ""
-    """The file of its key, in PEM and without a password."""
+    """The PEM file of the certificate's private key, without a password."""
     hosts: tuple[str, ...] = ()
-    """Names under which it answers, beside those of this machine: for a proxy that leads to it."""
+    """Allowed host names in addition to this machine's own, for use behind a proxy."""
     folder: str = ""
-    """Where tokens and the audit log are; without it beside the decision log."""
+    """The directory for tokens and the audit log. By default it is next to the decision log."""
     requests_per_second: float = 100.0
-    """So many requests a token may send, and so many an address without one."""
+    """The rate limit per token, and per address for unauthenticated requests."""
     proxies: tuple[str, ...] = ()
-    """Addresses and networks of proxies, which are believed for whom they ask."""
+    """Addresses and networks of the proxies whose forwarded headers are trusted."""
     path: str = ""
-    """The path below which a proxy shows the daemon, such as `/syncpoint`."""
+    """The path prefix under which a proxy exposes the daemon, such as `/syncpoint`."""
     open_metrics: bool = False
     """Whether `/metrics` needs no token."""
     open_lra: bool = False
-    """Whether `/lra-coordinator` needs no token, which clients of MicroProfile do not send."""
+    """Whether `/lra-coordinator` needs no token. MicroProfile clients do not send one."""
     lra_callbacks: tuple[str, ...] = ()
-    """How addresses of LRA participants may begin, beside those of this machine."""
+    """Allowed URL prefixes of LRA callbacks, in addition to addresses of this machine."""
     lra_url: str = ""
-    """The address of `/lra-coordinator` in the ids of actions; without it the one asked for."""
+    """The URL of `/lra-coordinator` used in LRA ids. By default, the URL of the request."""
     lra_loopback: bool = True
     """Whether LRA callbacks may go to loopback addresses that `lra_callbacks` does not list."""
     lra_ca: str = ""
     """A PEM file of certificate authorities to trust for LRA callbacks, besides the system's."""
 
     def validate(self) -> Serve:
-        """With the path as links have it; raises `ConfigurationError` for what cannot work."""
+        """Check the fields.
+
+        Returns:
+            A copy with `path` and `lra_url` normalized.
+
+        Raises:
+            ConfigurationError: A field is invalid.
+        """
         if not 0 <= self.port <= PORT_MOST:
             raise ConfigurationError(f"serve.port is {self.port}: give 1 to {PORT_MOST}")
         if not self.requests_per_second > 0:
@@ -197,14 +210,31 @@ class Serve(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, path=path, lra_url=lra_url)
 
     def located(self, beside: Path) -> Serve:
-        """Its files as paths from here, where the table has them as paths from a folder."""
+        """Resolve the relative file paths of the table.
+
+        Args:
+            beside: The directory that the paths are relative to.
+
+        Returns:
+            A copy with the resolved paths.
+        """
         files = {name: getattr(self, name) for name in ("certificate", "key", "folder", "lra_ca")}
-        found = {name: str(beside / path) for name, path in files.items() if path}
-        return msgspec.structs.replace(self, **found)
+        resolved = {name: str(beside / path) for name, path in files.items() if path}
+        return msgspec.structs.replace(self, **resolved)
 
 
 def networks(entry: str) -> list[IPv4Network | IPv6Network]:
-    """The addresses that an entry of `serve.proxies` names; raises `ConfigurationError`."""
+    """Parse one entry of `serve.proxies`.
+
+    Args:
+        entry: An address, a network or `localhost`.
+
+    Returns:
+        The networks that the entry covers.
+
+    Raises:
+        ConfigurationError: The entry is malformed or covers all addresses.
+    """
     text = entry.strip()
     if text.lower() == "localhost":
         return [ip_network("127.0.0.0/8"), ip_network("::1")]
@@ -217,14 +247,14 @@ def networks(entry: str) -> list[IPv4Network | IPv6Network]:
         ) from error
     if network.prefixlen == 0:
         raise ConfigurationError(
-            f"serve.proxies has {entry!r}, so that every visitor could pass for any other: give "
-            "the network of your proxies alone"
+            f"serve.proxies has {entry!r}, which would let any client spoof its address: give "
+            "only the network of your proxies"
         )
     return [network]
 
 
 class Config(msgspec.Struct, frozen=True):
-    """A whole `syncpoint.toml`; `path` is where it was read."""
+    """The contents of a `syncpoint.toml`, and the `path` that it was read from."""
 
     path: Path
     cluster: str
@@ -239,8 +269,8 @@ KEYS = tuple(name for name in Config.__struct_fields__ if name != "path")
 
 
 _HOW_TO_WRITE = (
-    'A line is written like cluster = "shop", with text in straight quotes, and no key or [table] '
-    "stands there twice"
+    'A line is written like cluster = "shop", with text in straight quotes, and no key or '
+    "[table] may appear twice"
 )
 _TEXTS = {
     "cluster": 'the name of your group of services, such as cluster = "shop"',
@@ -256,14 +286,34 @@ _GIVE = {
 
 
 def load(path: Path) -> Config:
-    """Read and check a configuration file; `ConfigurationError` names the file and the field."""
+    """Read and validate a configuration file.
+
+    Args:
+        path: The file.
+
+    Returns:
+        The configuration, with environment variables and secrets substituted.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid. The message names file and field.
+    """
     raw = _tables_of(path)
     with naming(path):
         return _parse(path, _expand(raw, "", path.parent))
 
 
 def load_serve(path: Path) -> Serve:
-    """The table [serve] of a file that need not have anything else. Raises as `load`."""
+    """Read only the `[serve]` table of a configuration file. Other keys are optional.
+
+    Args:
+        path: The file.
+
+    Returns:
+        The validated table.
+
+    Raises:
+        ConfigurationError: The file is unreadable or the table is invalid.
+    """
     raw = _tables_of(path)
     with naming(path):
         _refuse_unknown("", raw, KEYS)
@@ -287,7 +337,7 @@ def _tables_of(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def naming(path: Path) -> Iterator[None]:
-    """Whatever is wrong in the block is wrong in this file."""
+    """Prefix any `ConfigurationError` raised in the block with `path`."""
     try:
         yield
     except ConfigurationError as error:
@@ -296,10 +346,12 @@ def naming(path: Path) -> Iterator[None]:
 
 def _parse(path: Path, raw: dict[str, Any]) -> Config:
     _refuse_unknown("", raw, KEYS)
-    for key, wanted in _TEXTS.items():
-        _refuse_unless_text(key, wanted, raw)
+    for key, expected in _TEXTS.items():
+        _refuse_unless_text(key, expected, raw)
     tables = raw.get("participants", {})
-    if not isinstance(tables, dict) or not all(isinstance(each, dict) for each in tables.values()):
+    if not isinstance(tables, dict) or not all(
+        isinstance(entry, dict) for entry in tables.values()
+    ):
         raise ConfigurationError(
             "participants: each one has a table with its name, such as [participants.accounts]"
         )
@@ -316,35 +368,37 @@ def _serve(path: Path, raw: dict[str, Any]) -> Serve:
     return _read("serve", raw, Serve).located(path.parent).validate()
 
 
-def _refuse_unless_text(key: str, wanted: str, raw: Mapping[str, Any]) -> None:
+def _refuse_unless_text(key: str, expected: str, raw: Mapping[str, Any]) -> None:
     value = raw.get(key)
     if isinstance(value, str) and value.strip():
         return
     problem = f"is {value!r}" if key in raw else "is missing"
     for heading, table in _tables(raw):
         if key in table and key not in raw:
-            problem = f"stands below [{heading}] and belongs to that table"
-    raise ConfigurationError(f"{key} {problem}: write {wanted}, above the first [table]")
+            problem = f"appears below [{heading}] and so belongs to that table"
+    raise ConfigurationError(f"{key} {problem}: write {expected}, above the first [table]")
 
 
-def _tables(raw: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _tables(raw: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
     for name, value in raw.items():
         if isinstance(value, dict):
-            yield f"{above}{name}", value
-            yield from _tables(value, f"{above}{name}.")
+            yield f"{prefix}{name}", value
+            yield from _tables(value, f"{prefix}{name}.")
 
 
-def _beside(folder: Path, log: str) -> str:
-    """A log in a file by its path from here, where the table has it as a path from a folder.
+def _beside(directory: Path, log: str) -> str:
+    """Resolve a relative SQLite URL against the directory of the configuration file.
 
-    Whoever read it from elsewhere would find an empty log, in which nothing is in doubt.
+    Otherwise a command run from another directory would see an empty log, with nothing in doubt.
     """
     relative = re.fullmatch(r"sqlite:///([^/:].*)", log)
-    return log if relative is None or folder == Path() else f"sqlite:///{folder}/{relative[1]}"
+    return (
+        log if relative is None or directory == Path() else f"sqlite:///{directory}/{relative[1]}"
+    )
 
 
 def _read(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
-    """The table `[name]`; a number may be a text, as what comes from the environment is."""
+    """Parse the table `[name]`. Numbers may be strings, as they are from environment variables."""
     table = raw.get(name, {})
     if not isinstance(table, dict):
         raise ConfigurationError(f"{name} is {table!r}: write a table [{name}]")
@@ -352,29 +406,29 @@ def _read(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
     try:
         return msgspec.convert(table, kind, strict=False)
     except msgspec.ValidationError as error:
-        what, _, place = str(error).partition(" - at `$.")
-        field = re.split(r"\W", place)[0]
-        wanted = re.match(r"Expected `(\w+)", what)
-        words = get_args(get_type_hints(kind)[field])
-        give = _GIVE.get(wanted[1], wanted[1]) if wanted else f"one of {', '.join(words)}"
-        raise ConfigurationError(f"{name}.{field} is {table[field]!r}: give {give}") from error
+        problem, _, location = str(error).partition(" - at `$.")
+        field = re.split(r"\W", location)[0]
+        expected = re.match(r"Expected `(\w+)", problem)
+        choices = get_args(get_type_hints(kind)[field])
+        hint = _GIVE.get(expected[1], expected[1]) if expected else f"one of {', '.join(choices)}"
+        raise ConfigurationError(f"{name}.{field} is {table[field]!r}: give {hint}") from error
 
 
-def _refuse_unknown(where: str, table: Mapping[str, Any], known: Collection[str]) -> None:
+def _refuse_unknown(prefix: str, table: Mapping[str, Any], known: Collection[str]) -> None:
     for key, value in table.items():
         if key not in known:
-            hint = _home_of(where, key, value) or did_you_mean(key, known)
-            raise ConfigurationError(f"unknown key {where + key!r}: {hint}")
+            hint = _home_of(prefix, key, value) or did_you_mean(key, known)
+            raise ConfigurationError(f"unknown key {prefix + key!r}: {hint}")
 
 
-def _home_of(where: str, key: str, value: object) -> str:
-    """Where a key belongs that is right, and only stands in the wrong place."""
-    if where and key in (*_TEXTS, "payload_codec"):
+def _home_of(prefix: str, key: str, value: object) -> str:
+    """Return a hint for a valid key in the wrong table, or an empty string."""
+    if prefix and key in (*_TEXTS, "payload_codec"):
         return "write it above the first [table]"
-    if not where and isinstance(value, dict) and "kind" in value:
+    if not prefix and isinstance(value, dict) and "kind" in value:
         return f"the table of a participant is called [participants.{key}]"
-    homes = {"settings": Settings, "serve": Serve}
-    for name, kind in homes.items() if where.rstrip(".") in ("", *homes) else ():
+    sections = {"settings": Settings, "serve": Serve}
+    for name, kind in sections.items() if prefix.rstrip(".") in ("", *sections) else ():
         if key in kind.__struct_fields__:
             return f"it belongs to the table [{name}]"
     return ""
@@ -391,17 +445,21 @@ def _participant(name: str, table: Mapping[str, Any]) -> ParticipantConfig:
 
 
 def _kinds() -> Mapping[str, EntryPoint]:
-    return {each.name: each for each in entry_points(group="syncpoint.participants")}
+    return {
+        entry_point.name: entry_point
+        for entry_point in entry_points(group="syncpoint.participants")
+    }
 
 
-def _expand(value: Any, field: str, folder: Path) -> Any:
-    """Replace `${NAME}` by the environment and `file:PATH` by a secret's text, everywhere."""
+def _expand(value: Any, field: str, directory: Path) -> Any:
+    """Recursively substitute `${NAME}` from the environment and `file:PATH` from that file."""
     if isinstance(value, dict):
         return {
-            key: _expand(each, f"{field}.{key}".lstrip("."), folder) for key, each in value.items()
+            key: _expand(item, f"{field}.{key}".lstrip("."), directory)
+            for key, item in value.items()
         }
     if isinstance(value, list):
-        return [_expand(each, field, folder) for each in value]
+        return [_expand(item, field, directory) for item in value]
     if not isinstance(value, str):
         return value
 
@@ -412,7 +470,7 @@ def _expand(value: Any, field: str, folder: Path) -> Any:
 
     if not value.startswith("file:"):
         return _VARIABLE.sub(replace, value)
-    secret = folder / _VARIABLE.sub(replace, value.removeprefix("file:"))
+    secret = directory / _VARIABLE.sub(replace, value.removeprefix("file:"))
     try:
         return secret.read_text(encoding="utf-8-sig").rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
@@ -420,50 +478,63 @@ def _expand(value: Any, field: str, folder: Path) -> Any:
 
 
 def build(read: Config) -> list[Any]:
-    """The participants that a file describes, each made by the entry point of its kind.
+    """Create the configured participants, each through the entry point of its kind.
 
-    Raises `ConfigurationError` naming the file, the participant and what is wrong.
+    Args:
+        read: The loaded configuration.
+
+    Returns:
+        The participants, not yet opened.
+
+    Raises:
+        ConfigurationError: The message names the file, the participant and the problem.
     """
     with naming(read.path):
-        return [_build(each) for each in read.participants]
+        return [_build(participant) for participant in read.participants]
 
 
-def _build(described: ParticipantConfig) -> Any:
+def _build(participant: ParticipantConfig) -> Any:
     kinds = _kinds()
-    where = f"participants.{described.name}"
-    if described.kind not in kinds:
-        hint = did_you_mean(described.kind, sorted(kinds))
-        raise ConfigurationError(f"{where}: unknown kind {described.kind!r}: {hint}")
+    prefix = f"participants.{participant.name}"
+    if participant.kind not in kinds:
+        hint = did_you_mean(participant.kind, sorted(kinds))
+        raise ConfigurationError(f"{prefix}: unknown kind {participant.kind!r}: {hint}")
     try:
-        factory = kinds[described.kind].load()
+        factory = kinds[participant.kind].load()
     except ImportError as error:
-        raise ConfigurationError(f"{where}: {error}") from error
+        raise ConfigurationError(f"{prefix}: {error}") from error
     signature = inspect.signature(factory)
     _, *parameters = signature.parameters.values()
-    # One that takes any option answers for those that it does not know itself.
-    if all(each.kind is not inspect.Parameter.VAR_KEYWORD for each in parameters):
-        _refuse_unknown(f"{where}.", described.options, [each.name for each in parameters])
-    for each in parameters:
-        needed = each.default is each.empty and each.kind is not inspect.Parameter.VAR_KEYWORD
-        if needed and each.name not in described.options:
+    # A factory that takes `**options` validates unknown options itself.
+    if all(parameter.kind is not inspect.Parameter.VAR_KEYWORD for parameter in parameters):
+        _refuse_unknown(
+            f"{prefix}.", participant.options, [parameter.name for parameter in parameters]
+        )
+    for parameter in parameters:
+        is_required = (
+            parameter.default is parameter.empty
+            and parameter.kind is not inspect.Parameter.VAR_KEYWORD
+        )
+        if is_required and parameter.name not in participant.options:
             raise ConfigurationError(
-                f"{where}.{each.name} is missing: write {each.name} = ... below [{where}]"
+                f"{prefix}.{parameter.name} is missing: write {parameter.name} = ... below "
+                f"[{prefix}]"
             )
     options = {
-        key: _number_if_meant(f"{where}.{key}", value, signature.parameters.get(key))
-        for key, value in described.options.items()
+        key: _number_if_meant(f"{prefix}.{key}", value, signature.parameters.get(key))
+        for key, value in participant.options.items()
     }
     try:
-        return factory(described.name, **options)
+        return factory(participant.name, **options)
     except TypeError as error:
-        raise ConfigurationError(f"{where}: {error}") from error
+        raise ConfigurationError(f"{prefix}: {error}") from error
 
 
 def _number_if_meant(field: str, value: Any, parameter: inspect.Parameter | None) -> Any:
-    """A number may be a text, as what comes from the environment is; the adapter checks it."""
+    """Convert a string for a numeric parameter, if possible. The adapter validates the value."""
     annotation = "" if parameter is None else str(parameter.annotation)
     kind = {"int": int, "float": float}.get(annotation.removesuffix(" | None"))
-    if kind is not None and isinstance(value, bool):  # which Python takes for a number
+    if kind is not None and isinstance(value, bool):  # bool is a subclass of int
         raise ConfigurationError(f"{field} is {value!r}: give a number")
     if kind is None or not isinstance(value, str):
         return value

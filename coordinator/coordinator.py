@@ -1,4 +1,4 @@
-"""`Coordinator`: what a service author holds. It puts log, members, engine and sweep together."""
+"""`Coordinator`, the main entry point. It combines log, membership, engine and recovery."""
 
 from __future__ import annotations
 
@@ -49,18 +49,23 @@ _OPEN_ONCE = "open it once, around all that the program does, and not for every 
 
 
 class Coordinator:
-    """Commits several participants atomically.
+    """A transaction coordinator that commits several participants atomically.
 
-    `log` is the URL of the decision log, such as `sqlite:///file.db`, `postgresql://log@db/shop` or
-    `memory:`. `cluster` is a label for people. `participants` are the databases, topics and
-    services that take part. `payload_codec` encodes the payloads of sagas and idempotency keys
-    before they are stored, for example to encrypt them.
+    Nothing is opened until `async with coordinator:`, which opens the log, checks the participants
+    and starts recovery. Leaving the block waits for transactions in phase two. A coordinator can be
+    reopened, also on another event loop, but can be open on only one loop at a time.
 
-    `async with coordinator:` opens the log, checks the participants and starts the sweep; nothing
-    is opened before. Its end waits for second phases that are running. A coordinator can be opened
-    again later, also on another event loop, but only on one at a time.
+    Args:
+        log: The URL of the decision log, such as `sqlite:///file.db`, `postgresql://log@db/shop` or
+            `memory:`.
+        cluster: A display name for the group of services that share the log.
+        participants: The databases, topics and services that transactions can use.
+        settings: Limits and timeouts. Default: `Settings()`.
+        payload_codec: Encodes the payloads of sagas and idempotency keys before they are stored,
+            for example to encrypt them.
 
-    Raises `ConfigurationError` for a wrong argument.
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
@@ -86,17 +91,17 @@ class Coordinator:
         for participant in self._participants.values():
             if isinstance(participant, NeedsParticipants):
                 participant.meet(self._participants)
-        open_log(log)  # a wrong URL is answered here and not at the first request
+        open_log(log)  # reject an invalid URL now, not at the first request
         self._engine: Engine | None = None
         self._log: Log | None = None
         self._joining: Joining | None = None
         self._sweep: asyncio.Task[None] | None = None
         self._recovery: Recovery | None = None
         self.blocking = BlockingCoordinator(self)
-        """The same verbs for synchronous callers."""
+        """The same API for synchronous callers."""
         self.companions: list[Companion] = []
         self.measures = Measures()
-        """Counts and times of what it did; `coordinator.metrics` shows them to Prometheus."""
+        """Counters and timings. `coordinator.metrics` exports them to Prometheus."""
         self._watch: Watch | None = None
         self._taking = threading.Lock()
         self._process = fork.number
@@ -104,21 +109,29 @@ class Coordinator:
 
     @classmethod
     def from_config(cls, path: str | os.PathLike[str] | config.Config) -> Coordinator:
-        """Build one from `syncpoint.toml`, or from what was read of it.
+        """Create a coordinator from `syncpoint.toml`.
 
-        Raises `ConfigurationError` that names the file and the field.
+        Args:
+            path: The path of the file, or an already loaded `Config`.
+
+        Returns:
+            The coordinator, not yet opened.
+
+        Raises:
+            ConfigurationError: The configuration is invalid. The message names file and field.
         """
-        read = path if isinstance(path, config.Config) else config.load(Path(path))
-        built = config.build(read)
-        with config.naming(read.path):
-            options: dict[str, Any] = {"participants": built, "settings": read.settings}
-            if read.payload_codec:
-                options["payload_codec"] = import_codec(read.payload_codec, read.path.parent)
-            return cls(read.log, cluster=read.cluster, **options)
+        loaded = path if isinstance(path, config.Config) else config.load(Path(path))
+        participants = config.build(loaded)
+        with config.naming(loaded.path):
+            options: dict[str, Any] = {"participants": participants, "settings": loaded.settings}
+            if loaded.payload_codec:
+                options["payload_codec"] = import_codec(loaded.payload_codec, loaded.path.parent)
+            return cls(loaded.log, cluster=loaded.cluster, **options)
 
-    if not TYPE_CHECKING:  # a type checker finds the mistake by itself
+    if not TYPE_CHECKING:  # hidden so that type checkers still flag a plain `with`
         __enter__ = __exit__ = refuse_block(
-            "write `async with coordinator:`, or `with coordinator.blocking:` in ordinary functions"
+            "write `async with coordinator:`, or `with coordinator.blocking:` in synchronous "
+            "functions"
         )
 
     def __repr__(self) -> str:
@@ -133,12 +146,12 @@ class Coordinator:
 
     @property
     def unreachable(self) -> Mapping[str, str]:
-        """The participants that could not be opened and were left out, with reasons; see `open`."""
+        """The participants that could not be opened, as a map from name to reason. See `open`."""
         return {} if self._recovery is None else self._recovery.unreachable
 
     @property
     def latest_round(self) -> Round | None:
-        """The result of the sweep's last round; None before the first one has ended."""
+        """The result of the latest recovery sweep, or None until the first one has finished."""
         return None if self._recovery is None else self._recovery.latest
 
     # Opening and closing.
@@ -151,12 +164,19 @@ class Coordinator:
         await self.close()
 
     async def open(self, *, sweep: bool = True, tolerate_unreachable: bool = False) -> None:
-        """Open the log, check every participant, become a member, and start the sweep.
+        """Open the log, check every participant, join the cluster and start recovery.
 
-        Raises `LogUnavailable`, or `ConfigurationError` with the mistake and its fix; then
-        everything is closed again. With `sweep=False` recovery is left to `recover` or to other
-        processes. With `tolerate_unreachable` a participant that cannot be opened is left out, and
-        every `Round` names it; beside a sweep it is tried again until it opens.
+        On failure, everything is closed again.
+
+        Args:
+            sweep: If False, leave recovery to `recover` or to other processes.
+            tolerate_unreachable: Skip participants that cannot be opened, and list them in every
+                `SweepResult`. With `sweep`, they are retried until they open.
+
+        Raises:
+            LogUnavailable: The decision log did not respond.
+            ConfigurationError: The log or a participant is misconfigured. The message names the
+                fix.
         """
         self._forget_parent()
         if self._is_taken and self._is_on_a_dead_loop:
@@ -168,7 +188,7 @@ class Coordinator:
             WARNING_HOOK.install_if_enabled()
             identity = await log.open()
             log.watch = self.measures.time
-            # Nobody waits long for who may be missing; where there is a sweep he comes later.
+            # Do not wait long for an optional participant: recovery opens it later.
             seconds = self.settings.scan_timeout if tolerate_unreachable else None
             await self._start(log, identity, members, tolerate_unreachable, seconds)
             for companion in self.companions if sweep else ():
@@ -180,32 +200,32 @@ class Coordinator:
             self._sweep = asyncio.get_running_loop().create_task(self._keep_sweeping())
 
     def _take(self) -> tuple[Log, Members]:
-        """Of several threads that open it at once one gets it, and the others an exception."""
-        is_mine = self._taking.acquire(blocking=False)
+        """Reserve the coordinator for this event loop. If threads race, all but one raise."""
+        acquired = self._taking.acquire(blocking=False)
         try:
-            if not is_mine or self._is_taken:
-                is_here = self._loop is asyncio.get_running_loop()
+            if not acquired or self._is_taken:
+                same_loop = self._loop is asyncio.get_running_loop()
                 raise TransactionError(
                     "the coordinator is open already, or is just being opened or closed: "
-                    f"{_OPEN_ONCE if is_here else self.blocking.how_to_close}"
+                    f"{_OPEN_ONCE if same_loop else self.blocking.how_to_close}"
                 )
             log, members = open_log(self.log_url)
             self._loop, self._log = asyncio.get_running_loop(), log
             return log, members
         finally:
-            if is_mine:
+            if acquired:
                 self._taking.release()
 
     async def _keep_sweeping(self) -> None:
-        engine, joining, recovery = self._engine, self._joining, self._recovery
-        assert engine is not None and joining is not None and recovery is not None
-        await asyncio.gather(recovery.run(), joining.open_the_others(engine.join))
+        engine, registry, recovery = self._engine, self._joining, self._recovery
+        assert engine is not None and registry is not None and recovery is not None
+        await asyncio.gather(recovery.run(), registry.open_the_others(engine.join))
 
     def _members_seen(self) -> int:
         return 1 if self._engine is None else self._engine.members_seen
 
     def _forget_parent(self) -> None:
-        """After a fork: what is open belongs to the parent, and its sockets must not be touched."""
+        """Drop inherited state in a forked child, which must not touch the parent's sockets."""
         if self._process != fork.number:
             self._process = fork.number
             self._engine = self._log = self._sweep = self._recovery = self._joining = None
@@ -213,7 +233,7 @@ class Coordinator:
 
     @property
     def _is_taken(self) -> bool:
-        """Open, or on its way there or back: one opening at a time has the log."""
+        """True while the coordinator is opening, open or closing."""
         return self._log is not None
 
     @property
@@ -221,7 +241,7 @@ class Coordinator:
         return self._loop is not None and self._loop.is_closed()
 
     async def _leave_dead_loop(self) -> None:
-        """Its loop ended without closing it, as loops of tests do: give back what can be."""
+        """Release what can be released after the event loop ended without `close`, as in tests."""
         message = "the event loop of the coordinator ended without closing it"
         log_event(logger, logging.WARNING, "loop-ended", message, cluster=self.cluster)
         engine, self._engine = self._engine, None
@@ -240,20 +260,20 @@ class Coordinator:
     ) -> None:
         notes = LogNotes(log, members)
         binding = Binding(identity.id, draw_member_id(), self.cluster, self._members_seen, notes)
-        self._joining = joining = Joining(self.participants, binding, log)
-        opened = await joining.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
+        self._joining = registry = Joining(self.participants, binding, log)
+        opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
         engine = Engine(
             log, identity, members, binding.member, opened, self.settings, self.measures
         )
         engine.payloads = self.payloads
         await engine.start()
-        self._engine, self._recovery = engine, Recovery(engine, joining.unreachable)
+        self._engine, self._recovery = engine, Recovery(engine, registry.unreachable)
         message = "open: cluster %s, log %s, member %s"
         fields = {"cluster": self.cluster, "log": identity.id, "member": engine.member}
         log_event(logger, logging.INFO, "opened", message, *fields.values(), **fields)
 
     async def close(self) -> None:
-        """Wait for running second phases, then release everything. Harmless when closed."""
+        """Wait for transactions in phase two, then release all resources. Idempotent."""
         self._forget_parent()
         for companion in self.companions if self._engine is not None else ():
             await companion.closing()
@@ -277,32 +297,37 @@ class Coordinator:
         self._recovery = None
         if self._watch is not None:
             self._watch.stop()
-        joining, self._joining = self._joining, None
-        if joining is not None:
-            await joining.close()
+        registry, self._joining = self._joining, None
+        if registry is not None:
+            await registry.close()
         log, self._log = self._log, None
         if log is not None:
             await log.close()
 
     @property
     def is_drained(self) -> bool:
-        """True while this process is drained and begins nothing more: tell your load balancer."""
+        """True while this process is drained and rejects new work. Useful in a readiness probe."""
         return self._engine is not None and self._engine.duty.obeys.drains
 
     @property
     def is_closed(self) -> bool:
-        """True before `open` and after `close`; not if its event loop ended without `close`."""
+        """True before `open` and after `close`. False if the event loop ended without `close`."""
         return self._engine is None
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The event loop on which it is open; None while it is closed, and in a forked child."""
+        """The event loop that the coordinator is open on. None if closed, and in a forked child."""
         if self._engine is None or self._process != fork.number or self._is_on_a_dead_loop:
             return None
         return self._loop
 
     def engine(self) -> Engine:
-        """The engine; raises `TransactionError` when there is none to be used here."""
+        """Return the engine of the open coordinator.
+
+        Raises:
+            TransactionError: The coordinator is closed, or belongs to another process or event
+                loop.
+        """
         if self._engine is None:
             raise TransactionError(
                 "the coordinator is not open: use it inside `async with coordinator:`"
@@ -332,15 +357,26 @@ class Coordinator:
         key: str | None = None,
         propagation: str = "required",
     ) -> Scope:
-        """`async with coordinator.transaction() as txn:` commits at the end of the block.
+        """Create a transaction block: `async with coordinator.transaction() as txn:`.
 
-        `timeout` is the deadline in seconds, for the block and its commit. Inside another
-        transaction the block joins that one, whose deadline counts, unless `propagation` says
-        otherwise. `key` is an idempotency key: a repeat raises `AlreadyDecided`.
+        The transaction commits at the end of the block. An exception in the block aborts it and
+        propagates unchanged.
 
-        An exception in the block aborts the transaction and is raised unchanged. Otherwise the
-        block ends with the commit, or raises `TransactionAborted`, `OutcomeUnknown` or
-        `HeuristicOutcome`.
+        Args:
+            timeout: Seconds allowed for the block and its commit. Default: `Settings.timeout`.
+            key: An idempotency key.
+            propagation: `required`, `requires_new` or `mandatory`. By default a block inside
+                another transaction joins it, and the outer deadline applies.
+
+        Returns:
+            An asynchronous context manager that yields the `GlobalTransaction`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            AlreadyDecided: On entry, if a transaction has already committed under `key`.
+            TransactionAborted: On exit, if the transaction was rolled back.
+            OutcomeUnknown: On exit, if the outcome could not be determined.
+            HeuristicOutcome: On exit, if a branch contradicts the decision.
         """
         return Scope(self.engine, self.options(timeout, key, propagation))
 
@@ -375,26 +411,35 @@ class Coordinator:
         not_compared: Collection[str] = (),
         lock: Callable[..., str | Sequence[str]] | None = None,
     ) -> Any:
-        """Make a function transactional, a coroutine function or an ordinary one.
+        """Decorate a function so that each call runs in a transaction.
 
-        Each call runs in a `transaction()` of its own. Inside another transaction `propagation`
-        decides, with the words of Jakarta Transactions: `required`, the default, joins it.
-        `attempts` is how often the whole function may run, after a retryable abort or a
-        serialization failure (SQLSTATE 40001, 40P01); `timeout` is in seconds, for each attempt.
+        Accepts coroutine functions and synchronous functions. A synchronous function must be called
+        in a thread without an event loop; see `blocking`.
 
-        `idempotency_key` is a function that gets the call's arguments and returns text. A key
-        commits once within `key_retention`. A repeat raises `AlreadyDecided`, or with
-        `record_result` returns the first result; that needs a return annotation, unless the result
-        is a plain value. Another request under the same key raises `AnotherRequest`; `not_compared`
-        names parameters that may differ between repeats.
+        Args:
+            function: The function, when the decorator is used without parentheses.
+            timeout: Seconds allowed for each attempt. Default: `Settings.timeout`.
+            propagation: The behavior inside another transaction, as in Jakarta Transactions. The
+                default, `required`, joins it.
+            attempts: Maximum number of runs of the whole function. It is retried after a retryable
+                abort or a serialization failure (SQLSTATE 40001, 40P01).
+            idempotency_key: A function that takes the call's arguments and returns the key. A key
+                commits once within `key_retention`. A repeated call raises `AlreadyDecided`, and a
+                different request with the same key raises `IdempotencyKeyConflict`.
+            record_result: Return the first result to a repeated call instead of raising. Requires a
+                return annotation unless the result is a plain value.
+            not_compared: Names of parameters that may differ between repeated calls.
+            lock: A function that takes the call's arguments and returns one or more lock names. The
+                call runs under those locks, and every database in it checks the fencing token. See
+                `lock()`.
 
-        `lock` is a function too: it gets the arguments and returns the name of a lock, or several,
-        under which the call runs. Every database in it compares the token; see `lock()`.
+        Returns:
+            The decorated function, or a decorator if `function` is omitted.
 
-        An ordinary function is for threads without an event loop, see `blocking`. Raises
-        `ConfigurationError` for a function that cannot be decorated.
+        Raises:
+            ConfigurationError: An option is invalid, or the function cannot be decorated.
         """
-        how = How(
+        options = How(
             timeout=self._checked(timeout),
             propagation=Propagation.read(propagation),
             attempts=attempts,
@@ -404,11 +449,15 @@ class Coordinator:
             locking=None if lock is None else Locking(self, lock),
         ).validate()
         if function is not None:
-            return decorate(function, how, self.engine, self.blocking)
-        return lambda each: decorate(each, how, self.engine, self.blocking)
+            return decorate(function, options, self.engine, self.blocking)
+        return lambda target: decorate(target, options, self.engine, self.blocking)
 
     def options(self, timeout: float | None, key: str | None, propagation: str) -> Options:
-        """The checked arguments of `transaction`; raises `ConfigurationError`."""
+        """Validate the arguments of `transaction` and return them as `TransactionOptions`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+        """
         kind = Propagation.read(propagation)
         if kind in (Propagation.SUPPORTS, Propagation.NOT_SUPPORTED, Propagation.NEVER):
             raise ConfigurationError(
@@ -433,58 +482,101 @@ class Coordinator:
     # Locks.
 
     def lock(self, *names: str, ttl: float = 30.0, wait: float | None = None) -> AsyncLock:
-        """`async with coordinator.lock("stock/17", wait=10) as lock:` keeps others out of the name.
+        """Create a distributed lock: `async with coordinator.lock("stock/17", wait=10) as lock:`.
 
-        Whoever else wants it waits for up to `wait` seconds, by default not at all, and then gets
-        `LockNotTaken`. It is free at the end of the block, when its process is known to have
-        ended, and after `ttl` seconds without `lock.renew()`: a process that was paused for so
-        long may have been replaced. So let what is changed under it compare the token:
-        `connection(lock=lock)` of a database, `lock.token` elsewhere. Transactions that begin in
-        the block commit only while the lock is held.
+        The lock is released at the end of the block, when its process is known to be dead, or after
+        `ttl` seconds without `lock.renew()`. A paused process can therefore lose it, so protected
+        resources should check the fencing token: use `connection(lock=lock)` for a database and
+        `lock.token` elsewhere. Transactions that start in the block commit only while the lock is
+        held.
 
-        Several names are taken together, in one order for everybody. Raises `LockLost` at the end
-        if it was taken over, and `ConfigurationError` for a wrong argument.
+        Args:
+            *names: The names of the locks. Several are acquired together, in a globally consistent
+                order.
+            ttl: Seconds after which the lock expires unless it is renewed.
+            wait: Seconds to wait for the lock. By default, do not wait.
+
+        Returns:
+            An asynchronous context manager that acquires and releases the lock.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LockTimeout: On entry, if the lock was not acquired within `wait`.
+            LockLost: On exit, if the lock was taken over.
         """
         return AsyncLock(self, names, *self.lock_times(ttl, wait))
 
     def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]:
-        """The checked times of a lock; raises `ConfigurationError`."""
+        """Validate and return the `ttl` and `wait` arguments of `lock`.
+
+        Raises:
+            ConfigurationError: A value is out of range.
+        """
         check_seconds("ttl", ttl, self.settings.key_retention / 2)
         return ttl, None if wait is None else check_seconds("wait", wait, float("inf"), least=0)
 
     def refuse_lock(self) -> None:
-        """Raise `TransactionError` inside a transaction, before whose commit it would be free."""
+        """Check that a lock may be acquired here.
+
+        Raises:
+            TransactionError: A transaction is running, so the lock would be released before its
+                commit.
+        """
         if self._engine is not None:
             refuse_lock_inside(self._engine)
 
-    # Asking.
+    # Status and recovery.
 
     async def status(self, transaction: str) -> Status:
-        """Ask the log for the state of a transaction, by its id.
+        """Look up the status of a transaction in the decision log.
 
-        `UNDECIDED` means that nothing is recorded: the transaction runs, or it has ended without a
-        record, and then only the coordinator that began it may still know its outcome. `FORGOTTEN`
-        means that it is older than the records that are kept. Raises `ValueError` for text that is
-        no id, and `LogUnavailable`.
+        Args:
+            transaction: The transaction id.
+
+        Returns:
+            The status. `UNDECIDED` means that nothing is recorded: the transaction is still
+            running, or it finished without a record, in which case only the coordinator that
+            started it may still know the outcome. `FORGOTTEN` means that it is older than the
+            retained records.
+
+        Raises:
+            ValueError: `transaction` is not a transaction id.
+            LogUnavailable: The decision log did not respond.
         """
         return await status.status(self.engine(), parse_transaction_id(transaction))
 
     async def abort(self, transaction: str) -> Status:
-        """Propose abort, and return what the log has decided. For a caller that needs an end now.
+        """Force a decision now by proposing abort for a transaction.
 
-        The answer is never `UNDECIDED`, unless the decision is the commit of a resource that has
-        not answered yet. Raises the same as `status`. After `LogUnavailable` the abort may be
-        recorded or not: ask again.
+        Args:
+            transaction: The transaction id.
+
+        Returns:
+            The resulting status, which may be `COMMITTED`. It is `UNDECIDED` only if the decision
+            is the commit of a resource that has not responded yet.
+
+        Raises:
+            ValueError: `transaction` is not a transaction id.
+            LogUnavailable: The abort may or may not be recorded. Retrying is safe.
         """
         return await status.abort(self.engine(), parse_transaction_id(transaction))
 
     async def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
     ) -> Round:
-        """Run one round of the sweep now, and return its result.
+        """Run one recovery sweep now.
 
-        A branch of a living member is ended only after two rounds have seen it. `dry_run` changes
-        nothing. Raises `LogUnavailable`.
+        A branch of a live member is resolved only after two sweeps have seen it.
+
+        Args:
+            progress: Called with the number of processed transactions and the total.
+            dry_run: Only observe, and change nothing.
+
+        Returns:
+            The result of the sweep.
+
+        Raises:
+            LogUnavailable: The decision log did not respond.
         """
         self.engine()
         if self._recovery is None:

@@ -1,27 +1,27 @@
-"""Every exception of Syncpoint, named for what the caller may do next.
+"""Syncpoint's exceptions, organized by what the caller can do next.
 
-    TransactionError                also: a lease used after its transaction
+    TransactionError                base class; also a connection used after its transaction
     ├── TransactionAborted          definite: nothing happened and nothing will
-    │   └── LockNotTaken            somebody else has the lock: nothing was begun
-    ├── LockLost                    somebody else has the lock by now
-    ├── OutcomeUnknown              indefinite: it may yet commit; ask again by id
-    ├── AlreadyDecided              this idempotency key has its outcome
-    ├── HeuristicOutcome            a branch disagrees with the decision: a person is needed
-    ├── LogUnavailable              the log did not answer; at begin: nothing was begun
-    │   └── LogFull                 it takes nothing more until somebody has made room
+    │   └── LockTimeout             the lock could not be acquired; nothing was started
+    ├── LockLost                    the lock is no longer held
+    ├── OutcomeUnknown              indefinite: it may still commit; query it by id
+    ├── AlreadyDecided              the idempotency key already has an outcome
+    ├── HeuristicOutcome            a branch contradicts the decision; needs an operator
+    ├── LogUnavailable              the log did not respond; at begin, nothing was started
+    │   └── LogFull                 the log rejects writes until space is freed
     ├── SagaCompensated             definite: every step that ran was undone
-    ├── StepFailed                  a saga's step raised what it does not declare
+    ├── StepFailed                  a saga step raised an undeclared exception
     ├── NoSuchSaga                  no saga has this id
-    ├── SagaEnded                   the saga takes no events any more
-    ├── CompensationFailed          a saga stopped half-way back: a person is needed
-    ├── AuditUnavailable            what was asked for was not done, since it could not be noted
+    ├── SagaEnded                   the saga no longer accepts events
+    ├── CompensationFailed          a saga was only partly compensated; needs an operator
+    ├── AuditUnavailable            an action was not performed because it could not be audited
     ├── PayloadCodecError           the payload codec is missing, lacks a key, or failed
-    ├── ConfigurationError          wrong before anything began
-    │   └── AnotherRequest          the idempotency key was used for something else
-    └── ProtocolError               a bug, ours or the participant's
+    ├── ConfigurationError          invalid setting or argument; nothing was started
+    │   └── IdempotencyKeyConflict  the idempotency key was used for a different request
+    └── ProtocolError               a bug in Syncpoint or in a participant
 
-When in doubt, indefinite is always the safe answer. Foreign exceptions are turned into these at one
-border for each adapter, always `raise … from`.
+When in doubt, reporting an indefinite outcome is always safe. Each adapter translates third-party
+exceptions into these in one place, always with `raise … from`.
 """
 
 from __future__ import annotations
@@ -35,31 +35,34 @@ from syncpoint.coordinator.texts import typed, visible
 
 
 def one_line(text: object) -> str:
-    """What `str` makes of it, with every run of blanks and line ends as one blank."""
+    """Return `str(text)` with each run of whitespace collapsed into one space."""
     return " ".join(str(text).split())
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
-    """The nearest of the known words, or all of them where none is near."""
-    near = get_close_matches(word, known, 1) or get_close_matches(word.lower(), known, 1)
-    return f"did you mean {near[0]!r}?" if near else f"there are {', '.join(known)}"
+    """Return a hint that names the closest match to `word` in `known`, or else lists `known`."""
+    matches = get_close_matches(word, known, 1) or get_close_matches(word.lower(), known, 1)
+    return f"did you mean {matches[0]!r}?" if matches else f"there are {', '.join(known)}"
 
 
 class TransactionError(Exception):
-    """The base of all exceptions here. Raised itself for a call outside its transaction."""
+    """Base class of all Syncpoint exceptions. Raised directly for a call outside a transaction."""
 
     def __str__(self) -> str:
         return visible(super().__str__())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Python would copy and unpickle it by its constructor with `args`, which most do not take.
+        # By default, copy and pickle call the constructor with `args`, which most subclasses do not
+        # accept.
         return type(self).__new__, (type(self), *self.args), self.__dict__
 
 
 class TransactionAborted(TransactionError):
-    """The transaction was rolled back for good: nothing of it has happened, and nothing will.
+    """The transaction was rolled back. It had no effect and never will.
 
-    `retryable` tells whether running the whole function again may help.
+    Attributes:
+        transaction_id: The transaction's id, if known.
+        retryable: True if running the whole function again may succeed.
     """
 
     def __init__(
@@ -71,10 +74,14 @@ class TransactionAborted(TransactionError):
 
 
 class LockNotTaken(TransactionAborted):
-    """Another process, or a saga, had the lock for as long as was waited. Nothing was begun.
+    """Another process or a saga held the lock for the whole wait. Nothing was started.
 
-    `lock` is its name, `holder` who has it, `since_ms` since when, by the holder's clock. Trying
-    again may help.
+    Retrying may succeed.
+
+    Attributes:
+        lock: The name of the lock.
+        holder: A description of the current holder.
+        since_ms: When the holder acquired the lock, in Unix milliseconds by the holder's clock.
     """
 
     def __init__(self, lock: str, holder: str, since_ms: int, *, since: str = "") -> None:
@@ -86,11 +93,15 @@ class LockNotTaken(TransactionAborted):
 
 
 class LockLost(TransactionError):
-    """The lock belongs to somebody else by now, or to nobody.
+    """The lock is no longer held by this holder.
 
-    It was not renewed in time, its process was taken for dead, or a person has freed it. A
-    transaction that named it aborts, unless it was decided before. Raised at the end of the lock's
-    block it says nothing of what was committed inside, only that others may have worked too.
+    It was not renewed in time, its process was presumed dead, or an operator released it. A
+    transaction that depends on the lock aborts unless it was already decided. When raised at the
+    end of a lock's block, this exception says nothing about commits inside the block, only that
+    another holder may have worked concurrently.
+
+    Attributes:
+        lock: The name of the lock.
     """
 
     def __init__(self, lock: str, reason: str) -> None:
@@ -99,12 +110,15 @@ class LockLost(TransactionError):
 
 
 class OutcomeUnknown(TransactionError):
-    """The transaction has committed, has aborted, or may still do either: it is not known which.
+    """The outcome of the transaction is unknown: it may have committed or aborted, or still may.
 
-    Do not run it again before you know. Ask `await coordinator.status(error.transaction_id)`, or
-    `await coordinator.abort(...)` when you need an end now. If `recorded` is False, the log cannot
-    answer either: only the one database that was written to can tell, or the called service that
-    may have worked alone.
+    Do not retry before you know the outcome. Call `await coordinator.status(error.transaction_id)`,
+    or `await coordinator.abort(...)` to force a decision now.
+
+    Attributes:
+        transaction_id: The transaction's id.
+        recorded: False if the decision log cannot know the outcome either. Check the only database
+            that was written to, or the called service that may have committed on its own.
     """
 
     def __init__(
@@ -115,9 +129,9 @@ class OutcomeUnknown(TransactionError):
         recorded: bool = True,
         where: str = "into that database",
     ) -> None:
-        ask = "ask coordinator.status(id)" if recorded else f"look {where}"
+        hint = "ask coordinator.status(id)" if recorded else f"look {where}"
         super().__init__(
-            f"{reason}; the outcome of transaction {transaction_id} is not known here: {ask} "
+            f"{reason}; the outcome of transaction {transaction_id} is not known here: {hint} "
             "before running it again"
         )
         self.recorded = recorded
@@ -125,10 +139,14 @@ class OutcomeUnknown(TransactionError):
 
 
 class AlreadyDecided(TransactionError):
-    """The idempotency key was used before, and the transaction that used it has its outcome.
+    """The idempotency key was used before, and that transaction already has an outcome.
 
-    `attachment` is what was recorded with it: the encoded result, or nothing. `asked` is the call
-    that used the key, where that is known.
+    Attributes:
+        key: The idempotency key.
+        transaction_id: The transaction that used the key.
+        outcome: The outcome of that transaction.
+        attachment: The encoded result recorded with the commit, or empty.
+        asked: The fingerprint of the call that used the key, if known.
     """
 
     def __init__(
@@ -149,9 +167,14 @@ class AlreadyDecided(TransactionError):
 
 
 class HeuristicOutcome(TransactionError):
-    """A branch ended, or may have ended, against the decision. A person has to mend the data.
+    """A branch finished, or may have finished, contrary to the decision.
 
-    `outcome` is the decision. `endings` are the branches that disagree with it, with the evidence.
+    An operator must repair the data.
+
+    Attributes:
+        transaction_id: The transaction's id.
+        outcome: The decision.
+        endings: The branches that contradict the decision, each with its outcome and evidence.
     """
 
     def __init__(
@@ -161,12 +184,12 @@ class HeuristicOutcome(TransactionError):
         outcome: Outcome,
         endings: tuple[tuple[Branch, Ending], ...],
     ) -> None:
-        shown = "; ".join(
+        details = "; ".join(
             f"{branch.participant}: {ending.kind} ({ending.evidence})" for branch, ending in endings
         )
         super().__init__(
-            f"transaction {transaction_id} is {outcome}, but {shown}. Compare the databases, mend "
-            "them by hand, then acknowledge it"
+            f"transaction {transaction_id} is {outcome}, but {details}. Compare the databases, "
+            "repair them manually, then acknowledge it"
         )
         self.transaction_id = transaction_id
         self.outcome = outcome
@@ -174,18 +197,21 @@ class HeuristicOutcome(TransactionError):
 
 
 class LogUnavailable(TransactionError):
-    """The decision log did not answer.
+    """The decision log did not respond.
 
-    Raised at the beginning of a transaction it is definite: nothing was begun. Raised by a
-    proposal, such as `Coordinator.abort`, it is indefinite: propose again and compare.
+    At the start of a transaction this is definite: nothing was started. For a proposal, such as
+    `Coordinator.abort`, it is indefinite: propose again and check the result.
     """
 
 
 class LogFull(LogUnavailable):
-    """The log's disk is full, or its quota is reached: it takes nothing until somebody makes room.
+    """The decision log rejects writes because its disk is full or its quota is reached.
 
-    Indefinite like its parent, unless `nothing_written`: a log may say so too of the write with
-    which it reached its quota, and that one stands.
+    Indefinite like `LogUnavailable`, because a log may also report this for the write that reached
+    the quota, which was applied.
+
+    Attributes:
+        nothing_written: True if the write was certainly not applied.
     """
 
     nothing_written = False
@@ -194,8 +220,11 @@ class LogFull(LogUnavailable):
 class SagaCompensated(TransactionError):
     """The saga failed, and every step that ran was undone.
 
-    `__cause__` is the exception that made the saga go back: the exception itself if its step
+    `__cause__` is the exception that triggered compensation: the original exception if its step
     declares it, otherwise a `StepFailed`.
+
+    Attributes:
+        saga: The saga's id.
     """
 
     def __init__(self, saga: str, reason: str) -> None:
@@ -204,26 +233,33 @@ class SagaCompensated(TransactionError):
 
 
 class CompensationFailed(TransactionError):
-    """The saga failed, and not every step could be undone: a person has to see to the rest.
+    """The saga failed, and some steps could not be undone. An operator must resolve them.
 
-    `left` names each step that is not undone, with the reason. `__cause__` is the same as that of
-    `SagaCompensated`.
+    `__cause__` is set as for `SagaCompensated`.
+
+    Attributes:
+        saga: The saga's id.
+        left: Each step that was not undone, with the reason.
     """
 
     def __init__(self, saga: str, reason: str, left: tuple[str, ...]) -> None:
         super().__init__(
-            f"saga {saga} went back ({reason}), but not to the end: {'; '.join(left)}. See "
-            f"`syncpoint sagas show {typed(saga)}`"
+            f"saga {saga} failed ({reason}), and its compensation is incomplete: "
+            f"{'; '.join(left)}. See `syncpoint sagas show {typed(saga)}`"
         )
         self.saga = saga
         self.left = left
 
 
 class StepFailed(TransactionError):
-    """A step of a saga raised an exception that it does not declare. The step has been compensated.
+    """A saga step raised an exception that it does not declare. The step has been compensated.
 
-    `error` is the name of the exception's class and `message` its text. The exception itself is
-    never raised, because a saga that goes on in another process no longer has it.
+    The original exception is never raised, because it is not available when the saga resumes in
+    another process.
+
+    Attributes:
+        error: The class name of the original exception.
+        message: The message of the original exception.
     """
 
     def __init__(self, error: str, message: str) -> None:
@@ -236,16 +272,18 @@ class StepFailed(TransactionError):
 
 
 class NoSuchSaga(TransactionError):
-    """No saga has this id: it was never started, or ended long ago and is forgotten."""
+    """No saga has this id: it was never started, or it finished long ago and was purged."""
 
     def __init__(self, saga: str, reason: str = "") -> None:
-        why = reason or "it was never started, or has ended longer ago than saga_id_retention"
-        super().__init__(f"there is no saga {saga}: {why}")
+        explanation = (
+            reason or "it was never started, or has ended longer ago than saga_id_retention"
+        )
+        super().__init__(f"there is no saga {saga}: {explanation}")
         self.saga = saga
 
 
 class SagaEnded(TransactionError):
-    """The saga takes no events any more, since it has ended or is going back. Nothing was sent."""
+    """The saga has finished or is compensating, so it accepts no events. Nothing was sent."""
 
     def __init__(self, saga: str, reason: str) -> None:
         super().__init__(f"saga {saga} {reason}")
@@ -253,7 +291,7 @@ class SagaEnded(TransactionError):
 
 
 class AuditUnavailable(TransactionError):
-    """The audit log takes no line, so what the line would announce must not be done."""
+    """The audit log cannot be written, so the action to be audited must not be performed."""
 
 
 class PayloadCodecError(TransactionError, ValueError):
@@ -261,13 +299,17 @@ class PayloadCodecError(TransactionError, ValueError):
 
 
 class ConfigurationError(TransactionError):
-    """A setting or an argument is wrong, and nothing was begun. The message names the fix."""
+    """A setting or an argument is invalid, and nothing was started. The message names the fix."""
 
 
 class AnotherRequest(ConfigurationError):
-    """The idempotency key was used for another request. Nothing was begun.
+    """The idempotency key was already used for a different request. Nothing was started.
 
-    The caller has made a mistake. The first request keeps the key, in transaction `transaction_id`.
+    This is a caller error. The first request keeps the key.
+
+    Attributes:
+        key: The idempotency key.
+        transaction_id: The transaction of the first request.
     """
 
     def __init__(
@@ -278,8 +320,14 @@ class AnotherRequest(ConfigurationError):
         self.transaction_id = transaction_id
 
 
-class ProtocolError(TransactionError):
-    """The protocol does not allow this step: a bug in Syncpoint or in a participant.
+# Saga journals store an exception's `__name__`, so these two keep their original ones. Tracebacks
+# and pickle use `__qualname__`, which is unaffected.
+LockNotTaken.__name__ = "LockNotTaken"
+AnotherRequest.__name__ = "AnotherRequest"
 
-    The refused step has not changed the transaction's state. Please report it.
+
+class ProtocolError(TransactionError):
+    """An illegal protocol step, caused by a bug in Syncpoint or in a participant.
+
+    The rejected step did not change the transaction's state. Please report it.
     """

@@ -1,7 +1,7 @@
-"""What a transaction is told and what it asks for: the vocabulary of `coordinator.protocol`.
+"""Events and actions: the inputs and outputs of the state machine in `coordinator.protocol`.
 
-An event says what happened, an action what to do next. Both are values; the ordering rules between
-them stand in the table of `coordinator.protocol`, and in the docstrings here where they bind.
+An event reports what happened, and an action requests what to do next. Both are immutable values.
+The transition table in `coordinator.protocol` defines their order.
 """
 
 from __future__ import annotations
@@ -26,11 +26,15 @@ from syncpoint.coordinator.model import (
 
 
 class Enlisted(msgspec.Struct, frozen=True, gc=False):
-    """A branch joined. `vote` is set when it voted unasked (a called service prepares by itself).
+    """A branch joined the transaction.
 
-    `one_phase`: the participant can commit it without preparing and later say whether it did.
-    `last_resource`: it cannot prepare; its own commit is the decision. At most one.
-    `carries`: the log is in the same database, so its commit can record the decision.
+    Attributes:
+        vote: Set if the branch has already voted, as a called service does.
+        one_phase: The participant can commit without preparing and report the outcome later.
+        last_resource: The participant cannot prepare, so its own commit is the decision. A
+            transaction has at most one.
+        carries: The decision log is in the same database, so this branch's commit can record the
+            decision.
     """
 
     branch: Branch
@@ -41,14 +45,16 @@ class Enlisted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):
-    """The id is about to leave this process: from here on every commit is recorded."""
+    """The transaction id is about to leave this process, so a commit must be recorded."""
 
 
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
-    """The work is done and enlistment is closed.
+    """The application's work is done, and no more branches can enlist.
 
-    `attachment` is recorded with a commit, and `sagas` begin with it; without the `locks` there is
-    none.
+    Attributes:
+        attachment: Bytes to record with the commit.
+        sagas: Sagas that start atomically with the commit.
+        locks: Locks that must still be held for the commit to be recorded.
     """
 
     attachment: bytes = b""
@@ -57,24 +63,25 @@ class CommitRequested(msgspec.Struct, frozen=True, gc=False):
 
 
 class AbortRequested(msgspec.Struct, frozen=True, gc=False):
-    """Somebody wants an end: the user's exception, the deadline, a person, recovery."""
+    """An abort was requested, by an exception, the deadline, an operator or recovery."""
 
     reason: str = ""
     retryable: bool = False
 
 
 class Voted(msgspec.Struct, frozen=True, gc=False):
-    """A branch answered `Prepare`. An exception of the participant is the vote ABORTED."""
+    """A branch responded to `Prepare`. An exception from the participant counts as ABORTED."""
 
     branch: BranchId
     vote: Vote
 
 
 class Decided(msgspec.Struct, frozen=True, gc=False):
-    """The log answered: `decision` stands, whoever proposed it.
+    """The decision log holds `decision`, which another process may have proposed.
 
-    `ended` are the named branches already known to have ended; `answer` is a last resource's
-    answer that stands beside a delegated decision.
+    Attributes:
+        ended: The branches of the decision that are known to have finished.
+        answer: The last resource's verdict, if one is recorded with a delegated decision.
     """
 
     decision: Decision
@@ -83,13 +90,13 @@ class Decided(msgspec.Struct, frozen=True, gc=False):
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False):
-    """The log holds nothing under this id and takes nothing: it is below the horizon."""
+    """The log has no record of this id and accepts none, because it is below the horizon."""
 
 
 class ClaimStands(msgspec.Struct, frozen=True, gc=False):
-    """The log refused a commit: another transaction holds a claim, or a run a saga's id.
+    """The log rejected a commit because a claim or a saga id is already taken.
 
-    Without a holder the claim is that of a lock which the transaction has lost.
+    If `holder` is None, the claim belongs to a lock that the transaction has lost.
     """
 
     claim: Claim
@@ -97,15 +104,17 @@ class ClaimStands(msgspec.Struct, frozen=True, gc=False):
 
 
 class NotRecorded(msgspec.Struct, frozen=True, gc=False):
-    """Our commit certainly does not stand: the log had no room, or the branch that was to carry it
-    did not commit."""
+    """The commit was certainly not recorded.
+
+    Either the log was full, or the branch that was to record the decision did not commit.
+    """
 
     reason: str = ""
     retryable: bool = True
 
 
 class Answered(msgspec.Struct, frozen=True, gc=False):
-    """The resource whose own commit is the decision said which: COMMIT or ABORT."""
+    """The resource whose own commit is the decision reported COMMIT or ABORT."""
 
     verdict: Verdict
     reason: str = ""
@@ -113,13 +122,13 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Resolved(msgspec.Struct, frozen=True, gc=False):
-    """The last resource's answer stands in the log beside the delegated decision."""
+    """The last resource's verdict is recorded in the log with the delegated decision."""
 
     verdict: Verdict
 
 
 class Finished(msgspec.Struct, frozen=True, gc=False):
-    """A branch ended. A heuristic ending is reported and never counts as acknowledged."""
+    """A branch finished. A heuristic outcome is reported and never counts as acknowledged."""
 
     branch: BranchId
     ending: Ending = FINISHED
@@ -144,14 +153,18 @@ Event = (
 
 
 class Prepare(msgspec.Struct, frozen=True, gc=False):
-    """`carries`: it may stay open instead, and vote READY. At most one branch is asked so."""
+    """Ask a branch to prepare.
+
+    With `carries`, the branch may stay open and vote READY instead. At most one branch gets that
+    option.
+    """
 
     branch: Branch
     carries: bool = False
 
 
 class Decide(msgspec.Struct, frozen=True, gc=False):
-    """Propose to the log, until it answers. It binds once the log holds it, and not before."""
+    """Propose a decision, retrying until the log responds. It is binding only once recorded."""
 
     decision: Decision
     claims: tuple[Claim, ...] = ()
@@ -161,9 +174,10 @@ class Decide(msgspec.Struct, frozen=True, gc=False):
 
 
 class Carry(msgspec.Struct, frozen=True, gc=False):
-    """Commit the branch together with the decision, which names it: both or neither.
+    """Commit a branch and record the decision in the same database transaction.
 
-    Sent once. Silence is an `AbortRequested`: only the log can tell what stands then.
+    Sent only once. A lost response becomes an `AbortRequested`, because then only the log knows the
+    outcome.
     """
 
     branch: Branch
@@ -174,16 +188,16 @@ class Carry(msgspec.Struct, frozen=True, gc=False):
 
 
 class CommitOnePhase(msgspec.Struct, frozen=True, gc=False):
-    """Let the branch's own commit be the decision; answer `Answered`, never a guess."""
+    """Commit the only branch without preparing. The result is a certain `ResourceDecided`."""
 
     branch: Branch
 
 
 class AskLastResource(msgspec.Struct, frozen=True, gc=False):
-    """Make the last resource end, and answer how it ended.
+    """Make the last resource finish, and report its verdict.
 
-    `commit` is set only for who proposed the delegation: it asks for commit, all others for abort;
-    whoever comes first decides and everybody learns the same answer.
+    Only the proposer of the delegation sets `commit`; all other processes request abort. The first
+    request wins, and every caller gets the same verdict.
     """
 
     branch: Branch
@@ -191,27 +205,31 @@ class AskLastResource(msgspec.Struct, frozen=True, gc=False):
 
 
 class RecordAnswer(msgspec.Struct, frozen=True, gc=False):
-    """Write the last resource's answer beside the decision, before another branch is touched."""
+    """Record the last resource's verdict in the log before any other branch is completed."""
 
     verdict: Verdict
 
 
 class Commit(msgspec.Struct, frozen=True, gc=False):
+    """Commit a branch in phase two."""
+
     branch: Branch
 
 
 class Rollback(msgspec.Struct, frozen=True, gc=False):
+    """Roll back a branch."""
+
     branch: Branch
 
 
 class Forget(msgspec.Struct, frozen=True, gc=False):
-    """The named branch has acknowledged: mark it in the log, lazily. Not on the critical path."""
+    """Record in the log that a branch has finished. Done lazily, off the critical path."""
 
     branch: BranchId
 
 
 class Report(msgspec.Struct, frozen=True, gc=False):
-    """The branch ended against the decision, or may have: show it to a person, with evidence."""
+    """Report to the operator a branch that finished, or may have, contrary to the decision."""
 
     branch: Branch
     ending: Ending

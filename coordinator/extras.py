@@ -1,4 +1,4 @@
-"""How to install more of Syncpoint from where this installation came, as messages say it."""
+"""Installation hints for optional dependencies, based on how Syncpoint was installed."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 INDEXED = ""
-"""What a package index knows the project as; nothing, as long as it is on none."""
+"""The project's name on a package index. Empty while it is unpublished."""
 
 
 def to_install(extra: str) -> str:
-    """The command that adds an extra, for a message: "pip install '/source/syncpoint[serve]'"."""
+    """Return the command that installs an extra, such as `pip install '/src/syncpoint[serve]'`."""
     if source := _source(extra):
         return f"pip install '{source}'"
-    where = "" if INDEXED else " in a clone of Syncpoint's repository"
-    return f"pip install '{INDEXED or '.'}[{extra}]'{where}"
+    suffix = "" if INDEXED else " in a clone of Syncpoint's repository"
+    return f"pip install '{INDEXED or '.'}[{extra}]'{suffix}"
 
 
 @contextmanager
 def needed(extra: str) -> Iterator[None]:
-    """For imports of what an extra brings: what is missing is named with how to install it."""
+    """Add the install command for `extra` to a `ModuleNotFoundError` raised in the block."""
     try:
         yield
     except ModuleNotFoundError as error:
-        problem = f"{error}. It comes with {to_install(extra)}"
-        raise ModuleNotFoundError(problem, name=error.name) from error
+        message = f"{error}. It comes with {to_install(extra)}"
+        raise ModuleNotFoundError(message, name=error.name) from error
 
 
 def _source(extra: str) -> str:
-    """The folder, file or repository that pip took it from, with the extra; empty if unknown."""
+    """Return the pip requirement for `extra` from the original install source; empty if unknown."""
     try:
-        told = distribution("syncpoint").read_text("direct_url.json")
-    except PackageNotFoundError:  # it runs from a folder on the path
-        told = None
-    source = json.loads(told) if told else {}
+        direct_url = distribution("syncpoint").read_text("direct_url.json")
+    except PackageNotFoundError:  # not installed; imported from `sys.path`
+        direct_url = None
+    source = json.loads(direct_url) if direct_url else {}
     url = source.get("url", "")
     if "vcs_info" in source:
         vcs, revision = source["vcs_info"]["vcs"], source["vcs_info"].get("requested_revision")

@@ -1,11 +1,11 @@
-"""The measurements of a coordinator for Prometheus: those of the daemon, for any service.
+"""Prometheus collector that exports the daemon's metrics from any service.
 
     from prometheus_client import REGISTRY
 
     REGISTRY.register(Metrics(coordinator))
 
-Needs the extra `serve`. `docs/metrics.md` says what each means. A scrape reads what
-was counted and what the sweep has seen last; it asks nobody, and may come from any thread.
+Requires the `serve` extra. `docs/metrics.md` describes each metric. A scrape only reads counters
+and the latest sweep result, so it does no I/O and may run in any thread.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from syncpoint.coordinator.participant import Slotted
 PREFIX = "syncpoint"
 
 Values = Mapping[tuple[str, ...], Any]
-"""By the values of the labels: a number, or for a histogram its times."""
+"""A map from label values to a number, or to a `Histogram`."""
 
 
 class State(NamedTuple):
-    """A coordinator at one moment.
+    """The state of a coordinator at the time of a scrape.
 
-    `engine` is None while it is closed; until the first round of the sweep `seen` and `in_doubt`,
-    which has every participant, are empty.
+    `engine` is None while the coordinator is closed. `sweep` and `in_doubt` are empty until the
+    first sweep has finished; after that `in_doubt` has an entry for every participant.
     """
 
     measures: Measures
@@ -52,15 +52,17 @@ class State(NamedTuple):
     @classmethod
     def of(cls, coordinator: Coordinator) -> State:
         engine = None if coordinator.loop is None else coordinator._engine
-        seen, in_doubt = coordinator.latest_round, {}
-        if seen is not None:
-            names = {each.name for each in coordinator.participants} | seen.places.keys()
-            in_doubt = {name: seen.places.get(name, ()) for name in sorted(names)}
-        return cls(coordinator.measures, engine, seen or Round(), in_doubt)
+        sweep, in_doubt = coordinator.latest_round, {}
+        if sweep is not None:
+            names = {
+                participant.name for participant in coordinator.participants
+            } | sweep.places.keys()
+            in_doubt = {name: sweep.places.get(name, ()) for name in sorted(names)}
+        return cls(coordinator.measures, engine, sweep or Round(), in_doubt)
 
 
 class Family(NamedTuple):
-    """One metric: its name without the prefix, what it tells, its labels, and where it is read."""
+    """One metric family: type, unprefixed name, help text, labels and a function to read it."""
 
     kind: Callable[..., Any]
     name: str
@@ -80,13 +82,21 @@ class Family(NamedTuple):
 
 
 class Metrics(Collector):
-    """Of one coordinator, open or not; a registry takes one."""
+    """A Prometheus collector for one coordinator. Register at most one per registry.
+
+    Args:
+        coordinator: The coordinator, which may be open or closed.
+    """
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
     def collect(self) -> Iterator[Metric]:
-        """Every family, also those that have no value just now."""
+        """Collect the current values.
+
+        Returns:
+            Every metric family, including those without samples.
+        """
         state = State.of(self._coordinator)
         return (family.metric(state) for family in FAMILIES)
 
@@ -94,18 +104,18 @@ class Metrics(Collector):
 _UP_TO = [*(f"{bound:g}" for bound in BOUNDS), "+Inf"]
 
 
-def _outcomes(counted: Mapping[Outcome, int]) -> Values:
-    """With a zero for those that have not been: a rate needs one to begin with."""
-    return {(outcome,): counted.get(outcome, 0) for outcome in Outcome}
+def _outcomes(counts: Mapping[Outcome, int]) -> Values:
+    """Return a count for every outcome, including zeros, which `rate()` needs as a start."""
+    return {(outcome,): counts.get(outcome, 0) for outcome in Outcome}
 
 
-def _by_label(measured: Mapping[Any, Any]) -> Values:
-    return {(str(label),): value for label, value in dict(measured).items()}
+def _by_label(values: Mapping[Any, Any]) -> Values:
+    return {(str(label),): value for label, value in dict(values).items()}
 
 
 def _heuristics(state: State) -> Values:
-    counted = dict(state.measures.heuristics)
-    return {(participant, str(ending)): count for (participant, ending), count in counted.items()}
+    counts = dict(state.measures.heuristics)
+    return {(participant, str(ending)): count for (participant, ending), count in counts.items()}
 
 
 def _of_engine(read: Callable[[Engine], Any]) -> Callable[[State], Values]:
@@ -117,7 +127,7 @@ def _in_doubt(state: State) -> Values:
 
 
 def _oldest(state: State) -> Values:
-    """Its age by the clocks of who began it and of this process."""
+    """Return the age in seconds of each participant's oldest in-doubt transaction, by its id."""
     now = now_ms()
     return {
         (name,): max(now - id_time_ms(min(transactions, default=id_floor(now))), 0) / 1000
@@ -133,20 +143,20 @@ def _incidents(state: State) -> Values:
 
 
 def _up(state: State) -> Values:
-    away = state.seen.unreachable
-    open_ones = () if state.engine is None else state.engine.participants
-    return {(name,): int(name not in away) for name in sorted({*open_ones, *away})}
+    unreachable = state.seen.unreachable
+    opened = () if state.engine is None else state.engine.participants
+    return {(name,): int(name not in unreachable) for name in sorted({*opened, *unreachable})}
 
 
-def _slots(which: int) -> Callable[[State], Values]:
+def _slots(index: int) -> Callable[[State], Values]:
     def read(state: State) -> Values:
         participants = {} if state.engine is None else state.engine.participants
-        seen = {
-            name: each.prepared_slots
-            for name, each in participants.items()
-            if isinstance(each, Slotted)
+        usage = {
+            name: participant.prepared_slots
+            for name, participant in participants.items()
+            if isinstance(participant, Slotted)
         }
-        return {(name,): slots[which] for name, slots in seen.items() if slots is not None}
+        return {(name,): slots[index] for name, slots in usage.items() if slots is not None}
 
     return read
 
@@ -154,34 +164,34 @@ def _slots(which: int) -> Callable[[State], Values]:
 _COUNTER, _GAUGE, _HISTOGRAM = CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 FAMILIES = (
-    Family(_COUNTER, "transactions", "Transactions begun here that have ended", ("outcome",),
-           lambda state: _outcomes(state.measures.ended)),
+    Family(_COUNTER, "transactions", "Finished transactions that started in this process",
+           ("outcome",), lambda state: _outcomes(state.measures.ended)),
     Family(_HISTOGRAM, "phase_seconds", "How long transactions stayed in a phase", ("phase",),
            lambda state: _by_label(state.measures.phases)),
     Family(_GAUGE, "in_flight", "Transactions that this process drives", (),
            _of_engine(lambda engine: len(engine.drivers))),
     Family(_GAUGE, "in_doubt", "Transactions prepared here, not ended yet", ("participant",),
            _in_doubt),
-    Family(_GAUGE, "in_doubt_oldest_seconds", "Since the oldest of them began", ("participant",),
-           _oldest),
+    Family(_GAUGE, "in_doubt_oldest_seconds", "Age of the oldest in-doubt transaction",
+           ("participant",), _oldest),
     Family(_COUNTER, "recovered", "Transactions ended by the sweep of this process", ("outcome",),
            lambda state: _outcomes(state.measures.recovered)),
-    Family(_COUNTER, "heuristics", "Branches found ended against the decision, or maybe",
+    Family(_COUNTER, "heuristics", "Branches with a heuristic outcome",
            ("participant", "ending"), _heuristics),
     Family(_COUNTER, "quarantined", "Branches that this process has quarantined", (),
            lambda state: {(): state.measures.quarantined}),
-    Family(_GAUGE, "needs_person", "Branches that wait for a person", ("participant", "why"),
+    Family(_GAUGE, "needs_person", "Branches that need operator attention", ("participant", "why"),
            _incidents),
     Family(_GAUGE, "unreadable_records", "Records of the log that cannot be read", (),
            lambda state: {(): len(state.seen.unreadable)}),
-    Family(_GAUGE, "participant_up", "Whether the last sweep could ask it", ("participant",), _up),
-    Family(_GAUGE, "prepared_slots", "Branches that can be prepared there at once",
+    Family(_GAUGE, "participant_up", "Whether the last sweep reached it", ("participant",), _up),
+    Family(_GAUGE, "prepared_slots", "Maximum number of prepared branches",
            ("participant",), _slots(1)),
     Family(_GAUGE, "prepared_slots_used", "Branches prepared there, by all programs",
            ("participant",), _slots(0)),
-    Family(_HISTOGRAM, "log_seconds", "How long the decision log took to answer", ("work",),
+    Family(_HISTOGRAM, "log_seconds", "Latency of decision log requests", ("work",),
            lambda state: _by_label(state.measures.log)),
-    Family(_COUNTER, "log_failures", "Questions that the decision log did not answer", ("work",),
+    Family(_COUNTER, "log_failures", "Failed decision log requests", ("work",),
            lambda state: _by_label(state.measures.log_failures)),
     Family(_HISTOGRAM, "sweep_seconds", "How long a round of the sweep took", (),
            lambda state: {(): state.measures.sweeps}),
@@ -191,13 +201,13 @@ FAMILIES = (
            lambda state: _by_label(state.measures.actions)),
     Family(_GAUGE, "lras_ending", "Long running actions that this process is ending", (),
            lambda state: {(): state.measures.actions_ending}),
-    Family(_GAUGE, "members", "Living coordinators on this log, including this one", (),
+    Family(_GAUGE, "members", "Live coordinators on this log, including this one", (),
            _of_engine(lambda engine: engine.members_seen)),
-    Family(_GAUGE, "gate_limit", "Transactions that may work in databases at once", (),
+    Family(_GAUGE, "gate_limit", "Current concurrency limit", (),
            _of_engine(lambda engine: engine.gate.limit)),
-    Family(_GAUGE, "gate_inside", "Transactions that have been let in", (),
+    Family(_GAUGE, "gate_inside", "Transactions that hold a concurrency slot", (),
            _of_engine(lambda engine: engine.gate.inside)),
-    Family(_GAUGE, "gate_waiting", "Transactions that wait to be let in", (),
+    Family(_GAUGE, "gate_waiting", "Transactions waiting for a concurrency slot", (),
            _of_engine(lambda engine: engine.gate.waiting)),
 )  # fmt: skip
 """In the order of `docs/metrics.md`."""

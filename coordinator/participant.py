@@ -1,16 +1,14 @@
-"""PORT: what a resource does to take part in a transaction.
+"""The interface that a resource implements to participate in transactions.
 
-`Participant` is the whole of what recovery needs; what the normal path needs besides stands in the
-small protocols `OnePhase` and `LastResource`, what `syncpoint check` asks in `Checkable`, and what
-`syncpoint show` asks in `ShowsWaiters` and `ShowsHoldings`; `TellsWaits` is asked why a deadline
-passed.
-Nobody has to inherit from them. Implementations run `participants.conformance` against themselves.
+`Participant` is required, and is all that recovery needs. The other protocols are optional
+capabilities: `OnePhase` and `LastResource` for other ways to commit, `Checkable` for `syncpoint
+check`, `BlockedSessionReporter` and `BranchStateReporter` for `syncpoint show`, `WaitReporter` to
+explain timeouts, `FastPathParticipant` for speed and `PreparedSlotReporter` for metrics. All are
+structural, so inheritance is unnecessary. Test an implementation with `participants.conformance`.
 
-`Prompt` is for speed alone, `Slotted` for metrics.
-
-Who calls what: the engine calls `prepare` at most once for a branch, then `commit` or `rollback`,
-which both may be repeated, by several processes at once, and long after the branch has ended.
-Cancelling `prepare` leaves the branch in doubt; `rollback` follows.
+The engine calls `prepare` at most once per branch, then `commit` or `rollback`. Both may be
+repeated, by several processes concurrently, and long after the branch has finished. Cancelling
+`prepare` leaves the branch in doubt, and `rollback` follows.
 """
 
 from __future__ import annotations
@@ -38,81 +36,128 @@ from syncpoint.coordinator.model import (
 
 
 class Notes(Protocol):
-    """What the processes of a cluster note together in the decision log, for participants.
+    """Participant metadata that the processes of a cluster share through the decision log.
 
-    Each method raises `LogUnavailable` when the log, or the store of the members, does not answer.
+    Raises:
+        LogUnavailable: From any method, if the log or the membership store does not respond.
     """
 
     async def read(self) -> Mapping[str, str]:
-        """All notes by their names, which begin with that of their participant."""
+        """Return all entries by key. Each key starts with the name of its participant."""
 
     def exchange(self, name: str, note: str, expected: str | None) -> Awaitable[str]:
-        """Put a note in the place of `expected`, None for none; returns what stands afterwards."""
+        """Atomically replace an entry if it equals `expected`.
+
+        Args:
+            name: The key.
+            note: The new value.
+            expected: The value that must be stored now, or None if the key must not exist.
+
+        Returns:
+            The value stored after the call.
+        """
 
     async def living(self) -> Collection[MemberId] | None:
-        """The members that live; None while one of them is of a release without notes."""
+        """Return the live members, or None if any runs a release without shared metadata."""
 
     async def has_ended(self, xid: Xid, *, abort: bool) -> bool:
-        """Whether a branch has ended as the log says, or can at least never commit any more.
+        """Check in the decision log whether a branch is finished.
 
-        Where nothing is decided, `abort` has an abort recorded: for what a dead member has left.
+        Args:
+            xid: The branch.
+            abort: Record an abort if the transaction is undecided. Meant for branches of dead
+                members.
+
+        Returns:
+            True if the branch has finished or can never commit.
         """
 
 
 class Binding(msgspec.Struct, frozen=True):
-    """Whom a participant works for while a coordinator is open."""
+    """The identity of the open coordinator that a participant serves."""
 
     log: LogId
     member: MemberId
     cluster: str
     sharers: Callable[[], int] = lambda: 1
-    """How many members of the cluster live, and share the participant's limits, as last seen."""
+    """Returns the last known number of live members, which share the participant's limits."""
     notes: Notes | None = None
-    """None where nothing can be noted, as in a check."""
+    """The shared metadata, or None if it is unavailable, as during `syncpoint check`."""
 
 
 class Participant(Protocol):
-    """A resource manager: a database, a topic, a service."""
+    """A resource manager, such as a database, a topic or a service."""
 
     @property
     def name(self) -> str:
-        """Names it in records, for people and for other processes; the same in all of them."""
+        """The name used in log records and messages. Must be the same in all processes."""
 
     async def open(self, binding: Binding) -> str:
-        """Connect, check every setting that the protocol rests on, and return the identity.
+        """Connect, and check every setting that the protocol depends on.
 
-        The identity tells two names of one resource apart from two resources: it is the same from
-        whichever process it is asked. Raises `ConfigurationError` with the fix. After `close` a
-        participant may be opened again, on another event loop and for another coordinator.
+        After `close`, a participant may be reopened on another event loop and for another
+        coordinator.
+
+        Args:
+            binding: The coordinator that opens the participant.
+
+        Returns:
+            The identity of the resource, the same in every process. It is used to detect two
+            participants that refer to one resource.
+
+        Raises:
+            ConfigurationError: The resource cannot be used. The message names the fix.
         """
 
     async def close(self) -> None:
-        """Release everything. Prepared branches stay prepared."""
+        """Release all resources. Prepared branches stay prepared."""
 
     async def prepare(self, xid: Xid) -> Vote:
-        """Make the branch durable and promise to commit it, or say that nothing was written.
+        """Make a branch durable and promise to commit it, or report that it wrote nothing.
 
-        The vote PREPARED is given only after the resource's own durable answer. A definite no is
-        the vote ABORTED. An exception means that nobody knows; the engine takes it for ABORTED.
+        An exception means that the result is unknown. The engine treats it as ABORTED.
+
+        Args:
+            xid: The branch.
+
+        Returns:
+            The vote: PREPARED only after the resource has confirmed durability, and ABORTED for a
+                definite no.
         """
 
     async def commit(self, branch: Branch) -> Ending:
-        """End the branch by commit: prepared, or read-only and still open in this process.
+        """Commit a branch durably. Idempotent, and callable from any process.
 
-        Returns once it is durable. Repeatable by anyone. A branch that is gone is `FINISHED` only
-        if the resource says that it committed; otherwise the ending is heuristic, with evidence.
-        Any other failure raises, and is retried.
+        Any exception is retried by the engine.
+
+        Args:
+            branch: A prepared branch, or a read-only branch that is still open in this process.
+
+        Returns:
+            The outcome. A missing branch is `FINISHED` only if the resource confirms that it
+            committed. Otherwise its outcome is heuristic, with evidence.
         """
 
     async def rollback(self, branch: Branch) -> Ending:
-        """End the branch by rollback, whatever its state; an unknown branch is `FINISHED`."""
+        """Roll back a branch. Idempotent, and callable from any process.
+
+        Args:
+            branch: The branch, in any state.
+
+        Returns:
+            The outcome. An unknown branch is `FINISHED`.
+        """
 
     async def recover(self) -> Collection[Branch]:
-        """The branches that are prepared here and carry our log's id. Never anybody else's."""
+        """List the prepared branches.
+
+        Returns:
+            The branches that carry the id of the bound decision log, and never any others.
+        """
 
 
 class EndsBranches(Protocol):
-    """Who ends branches that others have prepared, as a called service does. See `Participant`."""
+    """Phase two for branches prepared elsewhere, such as in a called service. See `Participant`."""
 
     async def commit(self, branch: Branch) -> Ending: ...
 
@@ -121,81 +166,130 @@ class EndsBranches(Protocol):
 
 @runtime_checkable
 class NeedsParticipants(Protocol):
-    """A participant that works through another one of the same coordinator."""
+    """A participant that depends on another participant of the same coordinator."""
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Called when a coordinator is made, with all of its participants by their names.
+        """Look up dependencies. Called when the coordinator is created, before anything is open.
 
-        Nothing is open yet. Raises `ConfigurationError` when the one that it needs is not there.
+        Args:
+            participants: All participants of the coordinator, by name.
+
+        Raises:
+            ConfigurationError: A required participant is missing.
         """
 
 
 @runtime_checkable
 class Bounded(Protocol):
-    """A participant that knows how many transactions can work there at the same time."""
+    """A participant that limits the number of concurrent transactions."""
 
     @property
     def at_once(self) -> int:
-        """By its connections, its slots, whatever there is less of; asked again now and then."""
+        """The limit set by the scarcest resource, such as connections. Polled periodically."""
 
 
 @runtime_checkable
 class Slotted(Protocol):
-    """A participant whose resource holds so many prepared branches of everybody, and no more."""
+    """A participant whose resource limits the total number of prepared branches."""
 
     @property
     def prepared_slots(self) -> tuple[int, int] | None:
-        """How many are taken and how many there are, when it was last asked to `recover`."""
+        """The used and total slots as of the last `recover`, or None if unknown."""
 
 
 @runtime_checkable
 class OnePhase(Protocol):
-    """A participant whose own commit can be the decision, since it can say later how it ended."""
+    """A participant that can commit without preparing, and determine the outcome afterwards."""
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
-        """Commit without preparing: (COMMIT or ABORT, reason, retryable).
+        """Commit a branch without preparing it.
 
-        A lost reply is resolved here, by asking the resource until it answers. Raises
-        `TransactionError` if even then nobody can tell what has taken effect.
+        After a lost response, this method must query the resource until it learns the outcome.
+
+        Args:
+            branch: The only branch of the transaction.
+
+        Returns:
+            The verdict (COMMIT or ABORT), the reason for an abort, and whether it is retryable.
+
+        Raises:
+            TransactionError: The outcome cannot be determined.
         """
 
 
 @runtime_checkable
 class LastResource(Protocol):
-    """A participant that cannot prepare; a delegated decision makes its own commit the decision."""
+    """A participant that cannot prepare. Its own commit decides the transaction."""
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        """End the branch if it is still open, by commit or abort as asked; answer how it ended.
+        """Finish the branch if it is still open, and report its outcome.
 
-        Repeatable by anyone; once it has answered, every later answer is the same.
+        Idempotent, and callable from any process. All calls return the same verdict.
+
+        Args:
+            branch: The branch.
+            commit: True to request commit, False to request abort.
+
+        Returns:
+            The actual verdict, which may differ from the requested one.
         """
 
 
 @runtime_checkable
 class Carrier(Protocol):
-    """A participant whose own commit can record the decision, if the log is in its database.
+    """A participant whose commit can record the decision, if the log is in its database.
 
-    It then need not prepare, and its commit is the only write that the decision takes.
+    The branch then skips prepare, and the decision needs no write of its own.
     """
 
     @property
     def identity(self) -> str:
-        """As `open` has returned it."""
+        """The identity returned by `open`."""
 
     async def may_carry(self, home: Home) -> bool:
-        """Whether its role may write to the log; asked by `syncpoint check`."""
+        """Check the privileges needed to record decisions, for `syncpoint check`.
+
+        Args:
+            home: The location of the decision log.
+
+        Returns:
+            True if the participant's role may write to the log.
+        """
 
     def stay_at_once(self, xid: Xid, home: Home) -> Vote | None:
-        """As `prepare_or_stay`, with the vote READY or none."""
+        """Fast path of `prepare_or_stay`, without I/O.
+
+        Args:
+            xid: The branch.
+            home: The location of the decision log.
+
+        Returns:
+            The vote READY, or None if `prepare_or_stay` must be called.
+        """
 
     async def prepare_or_stay(self, xid: Xid, home: Home) -> Vote:
-        """The vote READY if the branch can commit together with the decision; else as `prepare`."""
+        """Leave the branch open if it can commit together with the decision, or else prepare it.
+
+        Args:
+            xid: The branch.
+            home: The location of the decision log.
+
+        Returns:
+            The vote READY if the branch was left open. Otherwise the result of `prepare`.
+        """
 
     async def commit_carrying(self, branch: Branch, write: Write) -> Ending | Vote:
         """Record the decision in the branch's transaction, and commit it.
 
-        Returns `FINISHED`, or the vote ABORTED if neither was done nor ever will be. Raises if
-        nobody can tell; the log then knows.
+        An exception means that the outcome is unknown and must be read from the log.
+
+        Args:
+            branch: The branch that voted READY.
+            write: Builds the SQL that records the decision.
+
+        Returns:
+            `FINISHED`, or the vote ABORTED if neither the branch nor the decision was or will be
+            committed.
         """
 
 
@@ -213,19 +307,24 @@ class ClockSource(Protocol):
 
 @runtime_checkable
 class Remembering(Protocol):
-    """A participant whose resource may be replaced by an older copy of itself, unseen by others.
+    """A participant that can detect that its resource was restored from an older copy.
 
-    The log keeps for it what the resource has promised.
+    The decision log stores the resource's history on its behalf.
     """
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """What the log is to keep from now on, given what it knows, which is empty at first.
+        """Compare the resource with its stored history.
 
-        Also whether the resource is now found to be behind that; it is told once.
+        Args:
+            known: The history stored in the log. Initially empty.
+
+        Returns:
+            The history to store from now on, and True if the resource is behind `known`. Each
+            restore is reported only once.
         """
 
     def has_lost(self, branch: Branch) -> bool:
-        """Whether the resource certainly has nothing of a branch that was committed there."""
+        """Return True if the committed `branch` is certainly missing from the resource."""
 
 
 @runtime_checkable
@@ -241,22 +340,32 @@ class Promotable(Protocol):
 
 @runtime_checkable
 class Copied(Protocol):
-    """A participant whose resource may have a copy beside it, with the same identity."""
+    """A participant whose resource may have a clone with the same identity."""
 
     async def is_apart_from(self, other: Participant) -> bool:
-        """Whether two open participants of one identity have two resources all the same.
+        """Distinguish a clone from a second name for the same resource.
 
-        Raises `ConfigurationError` if nobody can tell.
+        Args:
+            other: Another open participant with the same identity.
+
+        Returns:
+            True if the two participants use separate resources.
+
+        Raises:
+            ConfigurationError: This cannot be determined.
         """
 
 
 class Waiter(msgspec.Struct, frozen=True):
-    """A session that cannot go on before a prepared branch has ended.
+    """A session that is blocked by a prepared branch.
 
-    `session` is what the resource calls it, for PostgreSQL the process id. `seconds` is how long it
-    has waited, None where the resource does not say. `behind` is the session before it in the
-    queue, None for one that waits for the branch itself. `query` is what it runs, shortened; empty
-    where it may not be seen, and then `note` says why.
+    Attributes:
+        branch: The blocking branch.
+        session: The resource's id of the session. For PostgreSQL, the process id.
+        seconds: How long the session has waited, or None if unknown.
+        query: The session's statement, shortened. Empty if it is not visible.
+        behind: The session ahead of it in the queue, or None if it waits for the branch directly.
+        note: The reason why `query` is empty.
     """
 
     branch: BranchId
@@ -269,32 +378,43 @@ class Waiter(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class ShowsWaiters(Protocol):
-    """A participant that can tell which sessions its prepared branches hold up."""
+    """A participant that can list the sessions blocked by its prepared branches."""
 
     async def waiting(self, branches: Collection[Branch]) -> Sequence[Waiter]:
-        """Who waits for these branches, directly or behind another, the longest wait first.
+        """List the sessions that wait for branches, directly or indirectly. Raises on failure.
 
-        A session that several branches hold up is named for each. Raises when it cannot be told.
+        Args:
+            branches: The prepared branches.
+
+        Returns:
+            The sessions, longest wait first. A session appears once for each branch that blocks it.
         """
 
 
 @runtime_checkable
 class TellsWaits(Protocol):
-    """A participant that can tell what keeps a running transaction from going on."""
+    """A participant that can report what a running transaction is waiting for."""
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """What it waits for here just now, each as a sentence without a full stop.
+        """Describe the current waits of a transaction whose deadline has passed.
 
-        Asked when its deadline has passed. Answers within so many seconds with what is known then.
-        Texts of statements are shortened, and have none of the values that came with them.
+        Args:
+            transaction: The transaction id.
+            seconds: The time limit. When it expires, return what is known so far.
+
+        Returns:
+            One sentence for each wait, without a final period. Statements are shortened and exclude
+            their parameter values.
         """
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """What a resource itself says of one branch.
+    """The state of one branch according to its resource.
 
-    `state` is in the resource's own words. `details` are headings and values for people, in the
-    order in which they are shown; no heading comes twice.
+    Attributes:
+        branch: The branch.
+        state: The state, in the resource's own terms.
+        details: Pairs of a unique heading and a value, in display order.
     """
 
     branch: BranchId
@@ -304,49 +424,71 @@ class Holding(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class ShowsHoldings(Protocol):
-    """A participant that knows more of a branch than whether it is prepared.
+    """A participant that can describe a branch in more detail than "prepared".
 
-    For one that cannot tell an open branch from a prepared one, and lists both to `recover`. Who
-    waits for a branch is among the details, unless it is also `ShowsWaiters`.
+    Meant for resources that cannot distinguish open from prepared branches, and return both from
+    `recover`. Blocked clients belong in the details, unless the participant is also a
+    `BlockedSessionReporter`.
     """
 
     async def holdings(self, branches: Collection[Branch]) -> Sequence[Holding]:
-        """What it says of each of these, of those too that have ended. Changes nothing.
+        """Describe branches, including finished ones. Read-only.
 
-        Raises when nothing can be told; what it cannot find out of one branch is a detail.
+        Raises only if nothing can be determined. A failure for one branch is reported as a detail.
+
+        Args:
+            branches: The branches to describe.
+
+        Returns:
+            The state of each branch.
         """
 
 
 Send = Callable[[Callable[[Any], None]], None]
-"""Sends one request, and calls what it is given once with the answer, on the loop and later."""
+"""Sends one request, and later calls its callback once with the response, on the event loop."""
 
 
 @runtime_checkable
 class Prompt(Protocol):
-    """A participant that can send a request without a task of its own, when all is well.
+    """A participant that can send requests without creating a task, in the common case.
 
-    It is there for speed alone: without it, transfers between two PostgreSQL databases ran at three
-    quarters of the rate, with 1 client and with 32 (`bench --only by-hand-16,syncpoint-sqlite`,
-    medians of interleaved runs on 2 cores).
+    This is only an optimization. Without it, transfers between two PostgreSQL databases ran at
+    three quarters of the rate, with 1 client and with 32 (`bench --only
+    by-hand-16,syncpoint-sqlite`, medians of interleaved runs on 2 cores).
 
-    None means that it cannot just now, and the ordinary method is called instead. Otherwise the
-    request leaves when the returned function is called, which the caller does at once. A class that
-    overrides `prepare` or `commit` of one that is prompt must override these as well.
+    Each method returns a function that sends the request, which the engine calls immediately, or
+    None to make the engine use the regular method. A subclass that overrides `prepare` or `commit`
+    must override these methods too.
     """
 
     def prepare_at_once(self, xid: Xid) -> Send | None:
-        """As `prepare`; the answer is a `Vote`, or the exception that `prepare` would raise."""
+        """Fast path of `prepare`.
+
+        Args:
+            xid: The branch.
+
+        Returns:
+            The send function, or None. The callback receives a `Vote`, or the exception that
+            `prepare` would raise.
+        """
 
     def commit_at_once(self, branch: Branch) -> Send | None:
-        """As `commit` of a prepared branch; the answer is an `Ending`, or None to call `commit`.
+        """Fast path of `commit`.
 
-        A last resource is also asked so to commit, and `FINISHED` says that it has; for all other
-        answers `ask` is called.
+        Also used to commit a last resource. Then `FINISHED` means that it committed, and any other
+        response makes the engine call `ask`.
+
+        Args:
+            branch: A prepared branch or a last resource.
+
+        Returns:
+            The send function, or None. The callback receives the branch's outcome, or None to fall
+            back to `commit`.
         """
 
 
 class Level(StrEnum):
-    """How much a finding matters. With what must change, transactions are unsafe or cannot run."""
+    """The severity of a finding. With `MUST_CHANGE`, transactions are unsafe or cannot run."""
 
     OK = "ok"
     NOTE = "note"
@@ -354,7 +496,7 @@ class Level(StrEnum):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What a check saw. `fix` says what to do about it; empty when there is nothing to do."""
+    """One result of `syncpoint check`. `fix` is the recommended action, or empty if none."""
 
     subject: str
     level: Level
@@ -364,25 +506,35 @@ class Finding(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class Checkable(Protocol):
-    """A participant that can compare its resource's settings with what is needed.
+    """A participant that can check its resource's settings against Syncpoint's requirements.
 
-    Both may be called whether it is open or not, beside services that run, and by who is no member.
+    Both methods may be called while the participant is closed, while services are running, and by a
+    process that is not a member.
     """
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Look at everything and change nothing; a resource that is down is a finding too.
+        """Inspect the resource without changing it.
 
-        `log` tells our branches from others; None while the log has no id that can be read.
+        Args:
+            log: The id that identifies this cluster's branches, or None if the log has no readable
+                id.
+            settings: The cluster's settings.
+
+        Returns:
+            The findings. An unreachable resource is also a finding.
         """
 
     def role_sql(self) -> str:
-        """What an administrator runs once, so that a service needs no further rights."""
+        """Return the statements that an administrator runs once to grant the needed privileges."""
 
 
 class LogCheck(msgspec.Struct, frozen=True):
-    """What the check of a decision log found, and the log's id if it has one already.
+    """The result of checking a decision log.
 
-    `home` is where it stands, if participants there can record decisions themselves.
+    Attributes:
+        log: The log's id, if it has one yet.
+        findings: The findings.
+        home: The log's location, if participants in that database can record decisions.
     """
 
     log: LogId | None
@@ -392,7 +544,14 @@ class LogCheck(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class CheckableLog(Protocol):
-    """A decision log that can be looked at without being opened or created."""
+    """A decision log that can be inspected without being opened or created."""
 
     async def check(self, settings: Settings) -> LogCheck:
-        """Look at everything and change nothing."""
+        """Inspect the log without changing it.
+
+        Args:
+            settings: The cluster's settings.
+
+        Returns:
+            The findings and the log's identity.
+        """

@@ -1,23 +1,23 @@
-"""Two-phase commit as a table: `Transaction.step(event) -> actions`.
+"""The two-phase commit state machine: `TransactionStateMachine.step(event) -> actions`.
 
-Two rules keep this file honest. Everything that changes the state of a transaction lives here; and
-a pair of phase and event that is absent from `RULES` is illegal: `step` raises `ProtocolError` and
-changes nothing. There is no clock, no randomness and no I/O: a deadline is an `AbortRequested` sent
-by the engine, and recovery is `Transaction.in_doubt(...)` followed by the same `AbortRequested`.
+Two invariants hold. Every change to a transaction's state happens in this module. A pair of phase
+and event that is missing from `RULES` is illegal: `step` raises `ProtocolError` and changes
+nothing. There is no clock, randomness or I/O. The engine turns a deadline into `AbortRequested`,
+and recovery is `in_doubt(...)` followed by the same event.
 
-The caller's loop, which the engine, the simulator and the search all follow:
+The engine, the simulator and the exhaustive search all use this loop:
 
     actions = transaction.step(event)
-    for action in actions:      # in any order, in parallel, repeated after a lost answer
-        ...                     # perform it; its answer is the next event
+    for action in actions:      # in any order, in parallel, repeated after a lost response
+        ...                     # perform it; its result is the next event
 
-The write-ahead rule can be read off the types: `Decide` is an action and `Decided` an event, so no
-`Commit` can leave before the log has answered. So it is with a last resource: `AskLastResource`
-leaves only after `Decided(delegated)`, its `Answered` yields only `RecordAnswer`, and the other
-branches are touched after `Resolved`.
+The types enforce the write-ahead rule: `Decide` is an action and `Decided` an event, so no `Commit`
+is sent before the log has responded. Likewise for a last resource: `AskLastResource` is sent only
+after `Decided(delegated)`, its `ResourceDecided` yields only `RecordAnswer`, and the other branches
+are completed only after `Resolved`.
 
-In the words of Gray & Lamport, "Consensus on Transaction Commit": [TMCommit] is `Decided(commit)`,
-[RMPrepare] `Voted(PREPARED)`, [RMChooseToAbort] `Voted(ABORTED)`.
+In the terms of Gray & Lamport, "Consensus on Transaction Commit": [TMCommit] is `Decided(commit)`,
+[RMPrepare] is `Voted(PREPARED)`, and [RMChooseToAbort] is `Voted(ABORTED)`.
 """
 
 from __future__ import annotations
@@ -72,11 +72,14 @@ from syncpoint.coordinator.model import (
 
 
 class Transaction:
-    """One global transaction as one coordinator sees it.
+    """The protocol state of one global transaction in one coordinator.
 
-    `claims` are taken with a commit; with claims an abort is recorded too, since the next attempt
-    under the same key waits for that record. `handed` says that somebody else was handed the votes,
-    or, in recovery, that somebody else had them first.
+    Args:
+        transaction: The transaction id.
+        private: True if the id is unknown outside this process, so a commit may need no record.
+        claims: Claims to acquire with the commit. With claims an abort is recorded too, because the
+            next attempt under the same key waits for that record.
+        votes_shared: True if another process has, or had, the votes and so may have decided.
     """
 
     __slots__ = (
@@ -133,17 +136,18 @@ class Transaction:
 
     @classmethod
     def in_doubt(cls, transaction: TransactionId, branches: Iterable[Branch]) -> Transaction:
-        """A transaction found by recovery, with the branches that were seen prepared."""
-        found = cls(transaction, private=False, handed=True)
+        """Create the state of a transaction that recovery found with these prepared branches."""
+        machine = cls(transaction, private=False, handed=True)
         for branch in branches:
-            found._enlist(Enlisted(branch))
-        found.phase = Phase.IN_DOUBT
-        return found
+            machine._enlist(Enlisted(branch))
+        machine.phase = Phase.IN_DOUBT
+        return machine
 
     def step(self, event: Event) -> list[Action]:
-        """Take the event, return the actions it calls for; none of them has happened yet.
+        """Apply an event and return the actions that the caller must perform.
 
-        Raises `ProtocolError`, with the state unchanged, when the event is illegal here.
+        Raises:
+            ProtocolError: The event is illegal in the current phase. The state is unchanged.
         """
         rule = RULES.get((self.phase, type(event)))
         if rule is None:
@@ -157,12 +161,12 @@ class Transaction:
 
     @property
     def private(self) -> bool:
-        """True while nobody outside this process can know the id."""
+        """True while the id is unknown outside this process."""
         return self._private
 
     @property
     def asked(self) -> str:
-        """Whose answer tells the outcome: a participant's, or that of the log where it is empty."""
+        """The name of the participant whose commit is the decision, or empty if the log decides."""
         if self.phase is Phase.ONE_PHASE:
             return self.branches[0].participant
         last = self._decision.last_resource if self._decision else None
@@ -174,12 +178,12 @@ class Transaction:
 
     @property
     def heuristic(self) -> tuple[tuple[Branch, Ending], ...]:
-        """The branches that disagree with the decision, or may."""
+        """The branches whose outcome does or may contradict the decision."""
         return tuple(self._heuristic.values())
 
     @property
     def decided(self) -> bool:
-        """True once the outcome cannot change any more, here or anywhere."""
+        """True once the outcome is final in every process."""
         return self.outcome in (Outcome.COMMITTED, Outcome.ABORTED)
 
     def __repr__(self) -> str:
@@ -188,7 +192,7 @@ class Transaction:
             f"{len(self._votes)}/{len(self._enlisted)} voted, {len(self._unended)} to end>"
         )
 
-    # Rules while the work goes on and the votes come in.
+    # Transitions for enlistment and voting.
 
     def _enlist(self, event: Enlisted) -> list[Action]:
         remote = event.vote is not None
@@ -217,22 +221,24 @@ class Transaction:
         voted_no = next((v for v in self._votes.values() if v.kind is VoteKind.ABORTED), None)
         if voted_no is not None:
             return self._abort(voted_no.reason, voted_no.retryable)
-        unasked = [b for b in self._enlisted if b not in self._votes]
-        if self._private and len(self._enlisted) == 1 and self._enlisted[unasked[0]].one_phase:
+        unvoted = [b for b in self._enlisted if b not in self._votes]
+        if self._private and len(self._enlisted) == 1 and self._enlisted[unvoted[0]].one_phase:
             self.phase = Phase.ONE_PHASE
-            return [CommitOnePhase(self._branch(unasked[0]))]
+            return [CommitOnePhase(self._branch(unvoted[0]))]
         self.phase = Phase.PREPARING
-        if unasked:
-            carrier = self._carrier(unasked)
-            unasked.sort(key=lambda branch: branch == carrier)  # the last one may vote at once
-            return [Prepare(self._branch(branch), branch == carrier) for branch in unasked]
+        if unvoted:
+            logging_branch = self._carrier(unvoted)
+            unvoted.sort(
+                key=lambda branch: branch == logging_branch
+            )  # last, since it may vote synchronously
+            return [Prepare(self._branch(branch), branch == logging_branch) for branch in unvoted]
         return self._all_voted()
 
-    def _carrier(self, unasked: list[BranchId]) -> BranchId | None:
-        """Whose commit can record the decision; but locks are compared by the log alone."""
+    def _carrier(self, unvoted: list[BranchId]) -> BranchId | None:
+        """Choose a branch whose commit can record the decision. Only the log can check locks."""
         if self._handed or self._locks or self.has_last_resource:
             return None
-        return next((branch for branch in unasked if self._enlisted[branch].carries), None)
+        return next((branch for branch in unvoted if self._enlisted[branch].carries), None)
 
     def _voted(self, event: Voted) -> list[Action]:
         if not self._take_vote(event):
@@ -244,7 +250,7 @@ class Transaction:
         return self._all_voted()
 
     def _take_vote(self, event: Voted) -> bool:
-        """Keep a branch's first vote; False for the same one again, refused for another one."""
+        """Store a branch's vote. Return False for a duplicate, and raise for a different vote."""
         known = self._votes.get(event.branch)
         if event.branch not in self._enlisted or known not in (None, event.vote):
             raise self._refuse(event)
@@ -262,27 +268,28 @@ class Transaction:
         self._private = False
         verdict = Verdict.COMMIT if last is None else Verdict.DELEGATED
         decision = Decision(verdict, tuple(named.values()), last)
-        beside = self._claims, self._attachment, self._sagas
+        extras = self._claims, self._attachment, self._sagas
         for name, branch in named.items():
             if self._is_ready(name):
-                return [Carry(branch, decision, *beside)]
-        return [Decide(decision, *beside, self._locks)]
+                return [Carry(branch, decision, *extras)]
+        return [Decide(decision, *extras, self._locks)]
 
     def _is_ready(self, branch: BranchId) -> bool:
-        """It commits together with the decision, or not at all."""
+        """Return True if the branch voted READY, so that it commits only with the decision."""
         vote = self._votes.get(branch)
         return vote is not None and vote.kind is VoteKind.READY
 
-    # Rules for an abort.
+    # Transitions for aborts.
 
     def _abort_requested(self, event: AbortRequested) -> list[Action]:
         return self._abort(event.reason, event.retryable)
 
     def _abort(self, reason: str, retryable: bool) -> list[Action]:
-        """Abort before any commit was proposed: nobody can commit unless the votes were handed on.
+        """Abort before any commit was proposed.
 
-        So it needs no record for its own sake. With claims it gets one all the same, beside the
-        rollbacks, because the next attempt under the key waits for it.
+        No other process can commit unless it has the votes, so the abort normally needs no record.
+        With claims it is recorded anyway, in parallel with the rollbacks, because the next attempt
+        under the key waits for the record.
         """
         self._give_reason(reason, retryable)
         if self._handed:
@@ -291,7 +298,7 @@ class Transaction:
         return record + self._roll_back()
 
     def _abort_while_commit_is_proposed(self, event: AbortRequested) -> list[Action]:
-        # The commit may stand already: only the log can say, so nothing may be rolled back yet.
+        # The commit may already be recorded, so nothing may be rolled back until the log responds.
         self._give_reason(event.reason, event.retryable)
         if self._abort_proposed:
             return []
@@ -311,7 +318,7 @@ class Transaction:
         self._take_vote(event)
         return []
 
-    # Rules for the log's answers.
+    # Transitions for responses from the log.
 
     def _decided(self, event: Decided) -> list[Action]:
         delegated = event.decision.verdict is Verdict.DELEGATED
@@ -333,11 +340,11 @@ class Transaction:
         return [AskLastResource(event.decision.last_resource, commit=self._commit_proposed)]
 
     def _decided_again(self, event: Decided) -> list[Action]:
-        """The answer to a second proposal: the register is write-once, so it must agree."""
+        """Handle the response to a second proposal. It must agree, as records are write-once."""
         known = self._decision
         verdict = event.answer or (event.decision.verdict if known is None else None)
-        ended_as = {Outcome.COMMITTED: Verdict.COMMIT, Outcome.ABORTED: Verdict.ABORT}
-        expected = ended_as.get(self.outcome) if self.outcome is not None else None
+        verdict_by_outcome = {Outcome.COMMITTED: Verdict.COMMIT, Outcome.ABORTED: Verdict.ABORT}
+        expected = verdict_by_outcome.get(self.outcome) if self.outcome is not None else None
         contradicts = verdict is not None and expected is not None and verdict is not expected
         if contradicts or known not in (None, event.decision):
             raise self._refuse(event)
@@ -348,39 +355,44 @@ class Transaction:
         return [] if event.answer is None else self._decided(event)
 
     def _refused(self, event: Refused) -> list[Action]:
-        # Refused is not abort. Only who prepared the branches itself, never proposed commit and
-        # never handed the votes on knows that nobody can have committed, and `_abort` has rolled
-        # back without waiting for the log. Whoever waits for it here does not know.
+        # A rejection is not an abort. Only a process that prepared the branches itself, never
+        # proposed commit and never shared the votes knows that no commit can exist. In that case
+        # `_abort` has rolled back without waiting for the log, so here the outcome is unknown.
         self.phase = Phase.UNKNOWN
         self.outcome = Outcome.UNKNOWN
         self._give_reason("the log has forgotten transactions of that age", False)
         if self._handed:
             return []
-        # Whatever may be prepared is left alone; a session that only read ends for its own sake.
+        # Leave possibly prepared branches alone, but release the sessions that only read.
         readers = [
             branch
             for branch, vote in self._votes.items()
             if vote.kind is VoteKind.READ_ONLY and branch in self._enlisted
         ]
-        self._out |= dict.fromkeys(readers, 0)  # their answers may come at any time from here on
+        self._out |= dict.fromkeys(readers, 0)  # their responses can arrive in any later phase
         return [Rollback(self._enlisted.pop(branch).branch) for branch in readers]
 
     def _claim_stands(self, event: ClaimStands) -> list[Action]:
-        """Our commit was not recorded; whether an abort is, the log will say."""
-        again = [each.claim for each in self._sagas] + [each.claim for each in self._locks]
-        if event.claim not in (*again, *self._claims) or event.holder == self.id:
+        """Handle a commit that the log rejected, by proposing abort."""
+        retryable_claims = [item.claim for item in self._sagas] + [
+            item.claim for item in self._locks
+        ]
+        if event.claim not in (*retryable_claims, *self._claims) or event.holder == self.id:
             raise self._refuse(event)
-        by = f"held by {event.holder}" if event.holder else "not held any more"
-        # Whoever runs again finds the saga that has the id, or takes the lock anew.
-        self._give_reason(f"{event.claim.space} {event.claim.key!r} is {by}", event.claim in again)
+        holder_text = f"held by {event.holder}" if event.holder else "not held any more"
+        # A retry finds the saga that has the id, or acquires the lock again.
+        self._give_reason(
+            f"{event.claim.space} {event.claim.key!r} is {holder_text}",
+            event.claim in retryable_claims,
+        )
         return self._propose_abort()
 
     def _not_recorded(self, event: NotRecorded) -> list[Action]:
-        """Nobody else proposes our commit, so it is as if it had never been proposed."""
+        """Abort as if the commit was never proposed, since no other process proposes it."""
         self._commit_proposed = False
         return self._abort(event.reason, event.retryable)
 
-    # Rules for a resource whose own commit is the decision.
+    # Transitions for a resource whose own commit is the decision.
 
     def _answered_one_phase(self, event: Answered) -> list[Action]:
         self._refuse_delegated(event)
@@ -417,7 +429,7 @@ class Transaction:
         if event.verdict is Verdict.DELEGATED:
             raise self._refuse(event)
 
-    # Rules for the second phase.
+    # Transitions for phase two.
 
     def _commit(self, decision: Decision, ended: frozenset[BranchId] = frozenset()) -> list[Action]:
         self._decision = decision
@@ -430,7 +442,7 @@ class Transaction:
         for name, branch in named.items():
             if self._is_ready(name):
                 continue
-            # A branch that was marked as ended and yet seen prepared has come back: end it again.
+            # A branch recorded as finished but seen prepared has reappeared: commit it again.
             if name not in ended or name in self._enlisted:
                 actions.append(self._send(Commit(self._where_seen(branch))))
         last = decision.last_resource.id if decision.last_resource else None
@@ -438,7 +450,7 @@ class Transaction:
             if branch_id in self._named or branch_id == last:
                 continue
             vote = self._votes.get(branch_id)
-            # A prepared branch that the record does not name was never promised.
+            # A prepared branch that is missing from the decision is not part of the commit.
             read_only = vote is not None and vote.kind is VoteKind.READ_ONLY
             branch = self._branch(branch_id)
             actions.append(self._send(Commit(branch) if read_only else Rollback(branch)))
@@ -451,22 +463,22 @@ class Transaction:
         self.phase = Phase.ROLLING_BACK
         known = {branch.id: branch for branch in self.branches}
         if self._decision is not None:
-            known |= {each.id: self._where_seen(each) for each in self._decision.branches}
+            known |= {item.id: self._where_seen(item) for item in self._decision.branches}
             if self._decision.last_resource is not None:
-                known.pop(self._decision.last_resource.id, None)  # its answer is this abort
+                known.pop(self._decision.last_resource.id, None)  # it has already aborted
         if not known:
             self.phase = Phase.ENDED
         return [self._send(Rollback(branch)) for branch in known.values()]
 
     def _where_seen(self, named: Branch) -> Branch:
-        """The branch at the participant where it is prepared, which may not be the one recorded.
+        """Return the branch at the participant where it was seen prepared.
 
-        That may have another name now, or a copy beside it that has the branch too.
+        That may differ from the recorded participant, which may have been renamed or cloned.
         """
-        seen = self._enlisted.get(named.id)
-        if seen is None or seen.branch.participant == named.participant:
+        enlisted = self._enlisted.get(named.id)
+        if enlisted is None or enlisted.branch.participant == named.participant:
             return named
-        return Branch(named.xid, seen.branch.participant, named.token)
+        return Branch(named.xid, enlisted.branch.participant, named.token)
 
     def _send(self, action: Commit | Rollback) -> Action:
         branch = action.branch
@@ -480,7 +492,7 @@ class Transaction:
             raise self._refuse(event)
         branch = self._unended.get(event.branch)
         if branch is None:
-            return []  # a second answer to a repeated action
+            return []  # a duplicate response to a repeated action
         self._out[event.branch] -= 1
         if self._out[event.branch] == 0:
             del self._unended[event.branch]
@@ -492,7 +504,7 @@ class Transaction:
         return [Forget(event.branch)] if event.branch in self._named else []
 
     def _voted_too_late(self, event: Voted) -> list[Action]:
-        """A PREPARE that landed after its branch was to end: end it again if it is not named."""
+        """Handle a vote that arrives in phase two: roll back unless the decision covers it."""
         last = self._decision.last_resource if self._decision else None
         ended_by_decision = event.branch in self._named or (last and event.branch == last.id)
         if not self._take_vote(event) or ended_by_decision:
@@ -515,7 +527,7 @@ class Transaction:
         return Branch(branch.xid, branch.participant, vote.token)
 
     def _give_reason(self, reason: str, retryable: bool) -> None:
-        """The first reason stands: it is the cause, the others follow from it."""
+        """Store the reason unless one is set. The first reason is the cause of later ones."""
         if not self.reason:
             self.reason, self.retryable = reason, retryable
 
@@ -556,13 +568,13 @@ RULES: dict[tuple[Phase, type], Callable[..., list[Action]]] = {
     (Phase.DELEGATED, Refused): _T._nothing,
     (Phase.DELEGATED, ClaimStands): _T._nothing,
     (Phase.DELEGATED, Answered): _T._answered_delegated,
-    # A reader that was ended while the outcome was unknown may answer only now.
+    # A read-only branch released while the outcome was unknown may respond only now.
     (Phase.DELEGATED, Finished): _T._nothing,
     (Phase.ANSWERED, Published): _T._nothing,
     (Phase.ANSWERED, Voted): _T._remember_vote,
     (Phase.ANSWERED, AbortRequested): _T._nothing,
     (Phase.ANSWERED, Decided): _T._decided_while_delegated,
-    # The record may be gone before the answer came to stand beside it; then others resolved it.
+    # The record may be purged before the verdict is added, if another process resolved it.
     (Phase.ANSWERED, Refused): _T._refused,
     (Phase.ANSWERED, ClaimStands): _T._nothing,
     (Phase.ANSWERED, Answered): _T._nothing,
@@ -579,11 +591,11 @@ RULES: dict[tuple[Phase, type], Callable[..., list[Action]]] = {
     (Phase.UNKNOWN, Resolved): _T._resolved,
     (Phase.UNKNOWN, Finished): _T._nothing,
     (Phase.IN_DOUBT, AbortRequested): _T._abort_in_doubt,
-    # An abort that was proposed besides may be answered first.
+    # The response to a concurrently proposed abort may arrive first.
     (Phase.ROLLING_BACK, NotRecorded): _T._nothing,
     (Phase.ENDED, NotRecorded): _T._nothing,
 }
-"""Every legal pair. The diagram in docs/protocol.md is drawn from this table."""
+"""The legal transitions. The diagram in docs/protocol.md is generated from this table."""
 
 for _phase in _ENDING:
     RULES |= {

@@ -1,9 +1,9 @@
-"""Spans of OpenTelemetry for transactions and sagas, once `install` was called.
+"""OpenTelemetry spans for transactions and sagas, enabled by `install`.
 
-A transaction is a span, in it each branch, and in those what was asked of them (`prepare`,
-`finish`); the decision is one of its own. A called service's part is a span below the caller's, by
-the header `traceparent` (W3C Trace Context). A saga is one, with its steps. Without `install`
-nothing is done, and nothing is imported.
+A transaction's span has a child for each branch and one for the decision. A branch's span has a
+child for each request (`prepare`, `finish`). A called service's span is linked to the caller's by
+the `traceparent` header (W3C Trace Context). A saga's span has a child for each step. Without
+`install`, OpenTelemetry is not imported.
 """
 
 from __future__ import annotations
@@ -47,9 +47,13 @@ _DECISION = BranchId("")
 
 
 def install(provider: Any = None) -> None:
-    """Make spans from now on, with the given tracer provider or the global one.
+    """Start creating spans.
 
-    Raises `ConfigurationError` where OpenTelemetry is not installed.
+    Args:
+        provider: The tracer provider. Default: the global one.
+
+    Raises:
+        ConfigurationError: OpenTelemetry is not installed.
     """
     global _api, _tracer
     try:
@@ -63,25 +67,25 @@ def install(provider: Any = None) -> None:
 
 
 def uninstall() -> None:
-    """Make no more of them."""
+    """Stop creating spans."""
     global _tracer
     _tracer = None
 
 
 def watch(driver: Driver, headers: Mapping[str, str] | None = None) -> None:
-    """Have the driver's transaction leave spans, below that of the headers of a call if given."""
+    """Trace the driver's transaction, as a child of the trace in `headers` if given."""
     if _tracer is not None:
         driver.spans = Spans(driver.core, _api[1].extract(headers) if headers else None)
 
 
 def end(driver: Driver) -> None:
-    """Nothing more will happen to the transaction in this driver, although it has not ended."""
+    """End the spans of a transaction that this driver stops handling before it has finished."""
     if driver.spans is not None:
         driver.spans.close()
 
 
 def headers_of(driver: Driver) -> dict[str, str]:
-    """What a call carries so that the spans of the called service come below this transaction."""
+    """Return the headers that make a called service's spans children of this transaction's."""
     headers: dict[str, str] = {}
     if driver.spans is not None:
         _api[1].inject(headers, context=driver.spans.context)
@@ -89,13 +93,13 @@ def headers_of(driver: Driver) -> dict[str, str]:
 
 
 class SagaSpan:
-    """A span that lasts until `end`, with others below it: a saga at one process, and its steps."""
+    """The span of a saga in one process. It lasts until `end` and is the parent of step spans."""
 
     def __init__(self, name: str, **attributes: str) -> None:
         self._span = None if _tracer is None else _start(name, None, attributes)
 
     def inside(self, name: str, **attributes: str) -> AbstractContextManager[None]:
-        """A span around a block, current in it, so that whatever makes spans there is below it."""
+        """Return a context manager for a child span, which is the current span inside the block."""
         return _NOTHING if self._span is None else self._inside(name, attributes)
 
     @contextmanager
@@ -111,7 +115,7 @@ class SagaSpan:
 
 
 class Spans:
-    """Those of one transaction, whose driver tells of each step."""
+    """The spans of one transaction, updated by its driver at each state machine step."""
 
     def __init__(self, core: Transaction, parent: Any) -> None:
         self._core = core
@@ -121,7 +125,7 @@ class Spans:
         self._asked: dict[BranchId, Any] = {}
 
     def tell(self, event: Event, actions: Iterable[Action]) -> None:
-        """The transaction has taken an event, and asks for these actions."""
+        """End the spans that `event` completes, and start spans for the resulting `actions`."""
         match event:
             case Enlisted(branch):
                 self._branches[branch.id] = self._start("branch", participant=branch.participant)
@@ -156,7 +160,7 @@ class Spans:
             self.close()
 
     def close(self) -> None:
-        """End whatever is open."""
+        """End all open spans."""
         for branch_id in list(self._asked):
             self._end_asked(branch_id)
         while self._branches:
@@ -180,6 +184,6 @@ class Spans:
 
 
 def _start(name: str, context: Any, attributes: Mapping[str, str]) -> Any:
-    tracer = _tracer or _api[0].get_tracer("syncpoint")  # what was begun before `uninstall` goes on
-    named = {f"syncpoint.{key}": value for key, value in attributes.items()}
-    return tracer.start_span(f"syncpoint.{name}", context=context, attributes=named)
+    tracer = _tracer or _api[0].get_tracer("syncpoint")  # open traces continue after `uninstall`
+    prefixed = {f"syncpoint.{key}": value for key, value in attributes.items()}
+    return tracer.start_span(f"syncpoint.{name}", context=context, attributes=prefixed)

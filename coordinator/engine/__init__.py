@@ -1,3 +1,3 @@
-"""Drives transactions: the running ones, and those that a crash has left."""
+"""The engine that drives running transactions and recovers those left by a crash."""
 
 from __future__ import annotations

@@ -55,22 +55,22 @@ class CheckedClock:
         if self._offsets and self._monotonic() - self._refreshed_at < REFRESH_SECONDS:
             return
         sources = [source for source in participants if isinstance(source, ClockSource)]
-        place = getattr(log, "place", None)
-        if place is None and not sources:
+        url = getattr(log, "place", None)
+        if url is None and not sources:
             return
-        began = self._refreshed_at = self._monotonic()
+        started = self._refreshed_at = self._monotonic()
 
         async def read_log() -> None:
-            for number, server_ms in enumerate(await read_server_clocks(place)):
-                self._offsets[f"log\0{number}"] = server_ms - began * 1000
+            for number, server_ms in enumerate(await read_server_clocks(url)):
+                self._offsets[f"log\0{number}"] = server_ms - started * 1000
 
         async def read_participant(source: ClockSource) -> None:
             async with asyncio.timeout(TIMEOUT):
-                self._offsets[source.name] = await source.read_clock() - began * 1000
+                self._offsets[source.name] = await source.read_clock() - started * 1000
 
         await asyncio.gather(read_log(), *map(read_participant, sources), return_exceptions=True)
         # A server that is behind the log's horizon is wrong itself, and must not delay timers.
-        plausible = [o for o in self._offsets.values() if o + began * 1000 >= horizon_ms - 1000]
+        plausible = [o for o in self._offsets.values() if o + started * 1000 >= horizon_ms - 1000]
         self._latest_offset = max(plausible, default=None)
         ahead_ms = self._local_ms() - self.expiry_ms()
         if ahead_ms > TOLERANCE_MS:

@@ -1,11 +1,11 @@
-"""Drives one transaction: what the protocol core asks for is performed, and its answers fed back.
+"""Drive one transaction: perform the state machine's actions and feed their results back.
 
-The loop is the one that `coordinator.protocol` prints: an answer is an event, an event yields
-actions, actions run in parallel. A driver belongs to no caller: when the caller is cancelled, or
-its deadline passes, the driver goes on in tasks of its own until every branch has ended.
+This is the loop described in `coordinator.protocol`. A driver is independent of its caller: if the
+caller is cancelled or its deadline passes, the driver continues in its own tasks until every branch
+has finished.
 
-What fails is tried again with backoff and jitter, for ever, unless the patience is `Patience.ONCE`:
-the sweep comes again. Nothing is decided here.
+Failed actions are retried indefinitely with backoff and jitter, except during recovery, which tries
+once because the next sweep retries. The driver makes no protocol decisions.
 """
 
 from __future__ import annotations
@@ -95,42 +95,43 @@ _T = TypeVar("_T")
 
 
 class Surroundings(Protocol):
-    """What a driver needs of the engine that owns it."""
+    """The services that a driver needs from the engine that owns it."""
 
     log: Log
     measures: Measures
     participants: Mapping[str, Participant]
     prompt: Mapping[str, Prompt]
     carriers: Mapping[str, Carrier]
-    """Those in the log's database, by name. The log is a `CarriedLog` then."""
+    """The participants in the decision log's database, by name. Their commits can record decisions.
+    """
     retry_first: float
     retry_most: float
 
     def mark(self, mark: Mark) -> None:
-        """Write a finished mark some time soon."""
+        """Queue a branch's completion record for a later write to the log."""
 
     def ended(self, driver: Any) -> None:
-        """The driver has nothing left to do."""
+        """Handle a driver that has nothing left to do."""
 
 
 class Effects:
-    """Those of one transaction, on the engine's event loop."""
+    """Performs the actions of one transaction, on the engine's event loop."""
 
     full_story: FullStory | None = None
-    stands: Stands | None = None  # what the log is known to answer, since it was read
+    stands: Stands | None = None  # set if the record was already read from the log
 
-    def __init__(self, surroundings: Surroundings, core: Transaction, patience: Patience) -> None:
+    def __init__(self, context: Surroundings, core: Transaction, retry_policy: Patience) -> None:
         self.core = core
-        self.patience = patience
+        self.patience = retry_policy
         self.left: list[str] = []
-        """Why actions were given up: patience is ONCE, or nobody can tell how a commit ended."""
+        """Why actions were given up: retries are disabled, or a commit's outcome is unknowable."""
         self.log_says = ""
-        """Why the log has not answered, where it told."""
+        """The log's last error, formatted as a suffix for messages."""
         self.elsewhere: dict[BranchId, Participant] = {}
-        """Who ends the branches that called services have prepared, by their ids."""
-        self._around = surroundings
+        """For each branch prepared by a called service, the participant that finishes it."""
+        self._around = context
         self._preparing: dict[BranchId, asyncio.Future[None] | None] = {}
-        """Done when the branch has voted; None where there is no task and nobody has waited yet."""
+        """Completes when the branch has voted. None on the fast path until a waiter needs it."""
         self._rolling_back: dict[BranchId, asyncio.Lock] = {}
 
     @property
@@ -138,25 +139,25 @@ class Effects:
         return self.full_story or Story(self.core)
 
     async def perform(self, action: Any) -> Event | None:
-        """Perform it; None when there is no answer to wait for, or when it was given up."""
-        effect, perform = EFFECTS[type(action)]
-        failpoint.reach(f"{effect}:before", self)
+        """Perform an action and return its event, or None if it has none or was given up."""
+        label, perform = EFFECTS[type(action)]
+        failpoint.reach(f"{label}:before", self)
         try:
             event = await perform(self, action)
-        except GivenUp as given_up:
-            self.left.append(str(given_up))
+        except GivenUp as error:
+            self.left.append(str(error))
             return None
-        failpoint.reach(f"{effect}:after", self)
+        failpoint.reach(f"{label}:after", self)
         return event
 
     async def _prepare(self, action: Prepare) -> Event:
         branch = action.branch
-        home = cast("CarriedLog", self._around.log).home if action.carries else None
+        location = cast("CarriedLog", self._around.log).home if action.carries else None
         try:
-            if home is None:
+            if location is None:
                 vote = await self._participant(branch).prepare(branch.xid)
             else:
-                vote = await self.carriers[branch.participant].prepare_or_stay(branch.xid, home)
+                vote = await self.carriers[branch.participant].prepare_or_stay(branch.xid, location)
         except Exception as error:
             vote = self._no_answer(branch, error)
         finally:
@@ -164,7 +165,7 @@ class Effects:
         return Voted(branch.id, vote)
 
     def _no_answer(self, branch: Branch, error: Exception) -> Vote:
-        """Unknown counts as no; the rollback that follows, or the sweep, ends what may stand."""
+        """Treat a failed prepare as a no. Rollback or recovery removes whatever was prepared."""
         self.story.no_answer(branch, error)
         reason = f"{branch.participant} did not answer prepare: {error}"
         return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
@@ -181,21 +182,21 @@ class Effects:
         return self._around.carriers
 
     def _proposal(self, action: Decide | Carry) -> Proposal:
-        beside = action.claims, action.attachment, action.sagas
+        extras = action.claims, action.attachment, action.sagas
         if isinstance(action, Carry):
-            return Proposal(self.core.id, action.decision, *beside, ended=action.branch.id)
-        return Proposal(self.core.id, action.decision, *beside, action.locks)
+            return Proposal(self.core.id, action.decision, *extras, ended=action.branch.id)
+        return Proposal(self.core.id, action.decision, *extras, action.locks)
 
-    def _read_answer(self, answer: Answer) -> Event:
-        if isinstance(answer, BelowHorizon):
+    def _read_answer(self, response: Answer) -> Event:
+        if isinstance(response, BelowHorizon):
             return Refused()
-        if isinstance(answer, ClaimHeld):
-            return ClaimStands(answer.claim, answer.holder)
-        if isinstance(answer, LockGone):
-            return ClaimStands(answer.claim)
+        if isinstance(response, ClaimHeld):
+            return ClaimStands(response.claim, response.holder)
+        if isinstance(response, LockGone):
+            return ClaimStands(response.claim)
         if self.full_story is not None:
-            self.full_story.ours |= answer.ours
-        record = answer.record
+            self.full_story.ours |= response.ours
+        record = response.record
         return Decided(record.decision, record.ended, record.answer)
 
     async def _carry(self, action: Carry) -> Event:
@@ -203,24 +204,24 @@ class Effects:
         log = cast("CarriedLog", self._around.log)
         try:
             carrier = self.carriers[branch.participant]
-            answer = await carrier.commit_carrying(branch, log.written(proposal))
+            response = await carrier.commit_carrying(branch, log.written(proposal))
         except Exception as error:
             vote = self._no_answer(branch, error)
             return AbortRequested(vote.reason, vote.retryable)
         finally:
             self._preparing.pop(branch.id, None)
-        if isinstance(answer, Ending):
+        if isinstance(response, Ending):
             log.note_carried(proposal.transaction)
             return Decided(action.decision, frozenset((branch.id,)))
-        try:  # neither was done: the log may know better why
-            refusal = await log.refusal(proposal)
+        try:  # nothing committed; the log may know the real cause
+            rejection = await log.refusal(proposal)
         except TransactionError as error:
-            return NotRecorded(f"{answer.reason}; {error}", answer.retryable)
-        if isinstance(refusal, ClaimHeld):
-            return ClaimStands(refusal.claim, refusal.holder)
-        if refusal is not None:
+            return NotRecorded(f"{response.reason}; {error}", response.retryable)
+        if isinstance(rejection, ClaimHeld):
+            return ClaimStands(rejection.claim, rejection.holder)
+        if rejection is not None:
             return NotRecorded(ABORTED_FIRST)
-        return NotRecorded(answer.reason, answer.retryable)
+        return NotRecorded(response.reason, response.retryable)
 
     async def _commit_one_phase(self, action: CommitOnePhase) -> Event:
         participant = self._participant(action.branch)
@@ -241,13 +242,13 @@ class Effects:
         return Answered(await self._retry(action.branch.participant, ask))
 
     async def _record_answer(self, action: RecordAnswer) -> Event:
-        answer = await self._retry(
+        response = await self._retry(
             THE_LOG, lambda: self._around.log.record_answer(self.core.id, action.verdict)
         )
-        return self._read_recorded(answer)
+        return self._read_recorded(response)
 
-    def _read_recorded(self, answer: Verdict | None) -> Event:
-        return Refused() if answer is None else Resolved(answer)
+    def _read_recorded(self, response: Verdict | None) -> Event:
+        return Refused() if response is None else Resolved(response)
 
     async def _commit(self, action: Commit) -> Event:
         branch = action.branch
@@ -258,12 +259,12 @@ class Effects:
         if branch.id in self._preparing:
             preparing = self._preparing[branch.id] or asyncio.get_running_loop().create_future()
             self._preparing[branch.id] = preparing
-            # Its answer is mostly on its way; to stop it in the middle costs the connection.
-            _, late = await asyncio.wait({preparing}, timeout=PREPARE_GRACE_SECONDS)
-            if late:
+            # The vote usually arrives soon, and cancelling a prepare loses the connection.
+            _, pending = await asyncio.wait({preparing}, timeout=PREPARE_GRACE_SECONDS)
+            if pending:
                 preparing.cancel()
                 await asyncio.wait({preparing})
-        # A vote that came late has a rollback of its own, which would find the branch busy.
+        # A late vote triggers a second rollback, which must not overlap with the first.
         async with self._rolling_back.setdefault(branch.id, asyncio.Lock()):
             return await self._end(branch, lambda: self._participant(branch).rollback(branch))
 
@@ -290,15 +291,15 @@ class Effects:
         return participant
 
     async def _retry(
-        self, what: str, attempt: Callable[[], Awaitable[_T]], failure: Exception | None = None
+        self, target: str, attempt: Callable[[], Awaitable[_T]], failure: Exception | None = None
     ) -> _T:
-        pauses = (self._around.retry_first, self._around.retry_most)
-        return await keep_trying(what, attempt, self.patience, pauses, self._failed, failure)
+        backoff = (self._around.retry_first, self._around.retry_most)
+        return await keep_trying(target, attempt, self.patience, backoff, self._failed, failure)
 
-    def _failed(self, asked: str, attempt: int, error: Exception) -> None:
-        if asked == THE_LOG:
+    def _failed(self, target: str, attempt: int, error: Exception) -> None:
+        if target == THE_LOG:
             self.log_says = f" ({error})"
-        self.story.failed(asked, attempt, error)
+        self.story.failed(target, attempt, error)
 
 
 _Perform = Callable[[Effects, Any], Awaitable[Event | None]]
@@ -316,24 +317,24 @@ EFFECTS: dict[type, tuple[str, _Perform]] = {
 
 
 class Driver(Effects):
-    """Drives one transaction; all its methods are called on the engine's event loop."""
+    """Drives one transaction to its end. All methods are called on the engine's event loop."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
+        context: Surroundings,
         core: Transaction,
         *,
         deadline: float = 0.0,
         patience: Patience = Patience.FOR_EVER,
     ) -> None:
-        super().__init__(surroundings, core, patience)
+        super().__init__(context, core, patience)
         self.deadline = deadline
         self.born = asyncio.get_running_loop().time()
         self._step = core.step
         self.spans: Spans | None = None
         self.locks: tuple[str, ...] = ()
-        """The names under which it commits, for people."""
-        self._phase, self._since = core.phase, surroundings.measures.clock()
+        """The names of the locks that the commit depends on, for display."""
+        self._phase, self._since = core.phase, context.measures.clock()
         self._tasks: set[asyncio.Future[Any]] = set()
         self._sent, self._abandoned = 0, False
         self._decided_waiters: list[asyncio.Future[bool]] = []
@@ -342,7 +343,7 @@ class Driver(Effects):
 
     @property
     def over(self) -> bool:
-        """Nothing will happen any more, here: ended, unknown, given up or broken."""
+        """True if the driver has finished, lost track of the outcome, given up or failed."""
         phase = self.core.phase
         if phase in _OVER or self._broken is not None:
             return True
@@ -354,7 +355,7 @@ class Driver(Effects):
 
     @property
     def broken(self) -> str:
-        """The bug that stopped this driver, if one did."""
+        """A description of the bug that stopped this driver, or an empty string."""
         return "" if self._broken is None else f"{type(self._broken).__name__}: {self._broken}"
 
     @property
@@ -367,36 +368,38 @@ class Driver(Effects):
 
     @property
     def silent(self) -> Sequence[str]:
-        """What has not answered yet, each as a sentence."""
-        asked = [each.participant for each in self.core.branches if each.id in self._preparing]
-        if not asked and self.core.phase in (Phase.COMMIT_PROPOSED, Phase.ABORT_PROPOSED):
+        """One sentence for each participant, or the log, that has not responded yet."""
+        names = [
+            branch.participant for branch in self.core.branches if branch.id in self._preparing
+        ]
+        if not names and self.core.phase in (Phase.COMMIT_PROPOSED, Phase.ABORT_PROPOSED):
             return [f"{THE_LOG} had not answered{self.log_says}"]
-        return [f"{name} had not answered" for name in dict.fromkeys(asked)]
+        return [f"{name} had not answered" for name in dict.fromkeys(names)]
 
     def post(self, event: Event) -> None:
-        """Feed an event and start what it calls for. Raises `ProtocolError` if it is illegal."""
+        """Apply an event and start its actions. Raises `ProtocolError` if it is illegal."""
         actions = self._step(event)
         if self.spans is not None:
             self.spans.tell(event, actions)
-        phase, former = self.core.phase, self._phase
-        if phase is not former:
-            self._phase, self._since = phase, self._around.measures.passed(former, self._since)
+        phase, previous = self.core.phase, self._phase
+        if phase is not previous:
+            self._phase, self._since = phase, self._around.measures.passed(previous, self._since)
         for action in actions:
             self._start(action)
-        if phase is not former or phase in _OVER or self.left:  # else nobody's wait has ended
+        if phase is not previous or phase in _OVER or self.left:  # otherwise no wait can have ended
             self._wake()
 
     def tell_in_full(self, seconds: float = 0.0, claims: tuple[Claim, ...] = ()) -> None:
-        """Log every step from now on, to the end that is to come within `seconds`."""
+        """Log every further step at DEBUG level. `seconds` is the transaction's timeout."""
         self.full_story = FullStory(self.core, seconds, claims)
         self._step = self.full_story.step
 
     async def until_decided(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds until the outcome stands; False when it does not yet."""
+        """Wait up to `timeout` seconds for the decision. Return False on timeout."""
         return self.decided or await self._wait(self._decided_waiters, timeout)
 
     async def until_over(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds until every branch has ended; False when some has not."""
+        """Wait up to `timeout` seconds for all branches to finish. Return False on timeout."""
         return self.over or await self._wait(self._ended_waiters, timeout)
 
     async def _wait(self, waiters: list[asyncio.Future[bool]], timeout: float) -> bool:
@@ -413,7 +416,7 @@ class Driver(Effects):
                 self._around.ended(self)
 
     def abandon(self) -> None:
-        """Stop working at once; what is left is for recovery."""
+        """Stop immediately, and leave the remaining work to recovery."""
         self._abandoned = True
         for task in self._tasks:
             task.cancel()
@@ -449,21 +452,22 @@ class Driver(Effects):
         self._wake()
 
     def _break(self, error: BaseException) -> None:
-        """A bug, ours or a participant's: nothing more is done here."""
+        """Stop the driver after a bug in Syncpoint or in a participant."""
         if self._abandoned:
             return
         self._broken = self._broken or error
         self.story.broken(error)
 
     async def _run(self, action: Action) -> None:
-        """Perform an action, then start what its answer calls for."""
+        """Perform an action and post the resulting event."""
         event = await self.perform(action)
         if event is not None:
             self.post(event)
 
-    # Without a task, where it can be: tasks are most of what a commit costs here.
+    # Fast path that avoids creating tasks, which are most of a commit's CPU cost.
 
     def _ready_at_once(self, action: Action) -> Send | None:
+        """Return a function that sends the action without a task, or None if it needs one."""
         if isinstance(action, Decide):
             one_try = self.stands is not None or self.patience is Patience.ONCE
             return None if one_try else partial(self._propose, action)
@@ -488,25 +492,26 @@ class Driver(Effects):
             return None
 
     def _stay(self, branch: Branch) -> Send | None:
-        home = cast("CarriedLog", self._around.log).home
-        if home is None:
+        """Return a send function that votes READY without I/O, if the branch can stay open."""
+        location = cast("CarriedLog", self._around.log).home
+        if location is None:
             return None
-        vote = self.carriers[branch.participant].stay_at_once(branch.xid, home)
+        vote = self.carriers[branch.participant].stay_at_once(branch.xid, location)
         return None if vote is None else lambda voted: voted(vote)
 
     def _send(self, action: Any, send: Send) -> None:
-        take = _TAKES[type(action)]
+        handle = _TAKES[type(action)]
         if isinstance(action, Prepare):
             self._preparing[action.branch.id] = None
 
-        def answered(answer: Any) -> None:
+        def callback(response: Any) -> None:
             self._sent -= 1
             if self._abandoned:
                 return
             try:
                 if failpoint.handler is not None:
                     failpoint.reach(f"{EFFECTS[type(action)][0]}:after", self)
-                take(self, action, answer)
+                handle(self, action, response)
             except BaseException as error:
                 self._break(error)
                 self._wake()
@@ -515,70 +520,70 @@ class Driver(Effects):
             failpoint.reach(f"{EFFECTS[type(action)][0]}:before", self)
         self._sent += 1
         try:
-            send(answered)
-        except Exception as error:  # nobody knows what has left
+            send(callback)
+        except Exception as error:  # the request may or may not have been sent
             if not isinstance(action, Decide | RecordAnswer):
                 self.story.not_at_once(action.branch, error)
-            asyncio.get_running_loop().call_soon(answered, error)
+            asyncio.get_running_loop().call_soon(callback, error)
 
-    def _voted(self, action: Prepare, answer: Vote | Exception) -> None:
+    def _voted(self, action: Prepare, response: Vote | Exception) -> None:
         name = action.branch.id
         preparing = self._preparing.pop(name)
-        if preparing is not None and not preparing.done():  # by who waited for it in vain
+        if preparing is not None and not preparing.done():  # a rollback that timed out cancels it
             preparing.set_result(None)
-        vote = answer if isinstance(answer, Vote) else self._no_answer(action.branch, answer)
+        vote = response if isinstance(response, Vote) else self._no_answer(action.branch, response)
         self.post(Voted(name, vote))
 
-    def _propose(self, action: Decide, answered: Callable[[Answer | BaseException], None]) -> None:
-        self._ask_log(self._around.log.propose(self._proposal(action)), answered)
+    def _propose(self, action: Decide, callback: Callable[[Answer | BaseException], None]) -> None:
+        self._ask_log(self._around.log.propose(self._proposal(action)), callback)
 
     def _record(
-        self, action: RecordAnswer, answered: Callable[[Verdict | BaseException | None], None]
+        self, action: RecordAnswer, callback: Callable[[Verdict | BaseException | None], None]
     ) -> None:
-        self._ask_log(self._around.log.record_answer(self.core.id, action.verdict), answered)
+        self._ask_log(self._around.log.record_answer(self.core.id, action.verdict), callback)
 
-    def _ask_log(self, asked: Awaitable[Any], answered: Callable[[Any], None]) -> None:
-        answer = asyncio.ensure_future(asked)
-        self._tasks.add(answer)
+    def _ask_log(self, request: Awaitable[Any], callback: Callable[[Any], None]) -> None:
+        task = asyncio.ensure_future(request)
+        self._tasks.add(task)
 
         def done(future: asyncio.Future[Any]) -> None:
             self._tasks.discard(future)
             cancelled = future.cancelled()
             error = asyncio.CancelledError() if cancelled else future.exception()
-            answered(future.result() if error is None else error)
+            callback(future.result() if error is None else error)
 
-        answer.add_done_callback(done)
+        task.add_done_callback(done)
 
-    def _proposed(self, action: Decide, answer: Answer | BaseException) -> None:
-        if isinstance(answer, LogFull) and answer.nothing_written and action.decision != ABORT:
-            self.post(NotRecorded(str(answer)))  # true of the first attempt alone, which this was
-        elif isinstance(answer, Exception):
-            self._keep(self._propose_again(action, answer))
-        elif isinstance(answer, BaseException):
-            raise answer
+    def _proposed(self, action: Decide, response: Answer | BaseException) -> None:
+        if isinstance(response, LogFull) and response.nothing_written and action.decision != ABORT:
+            self.post(NotRecorded(str(response)))  # certain only because this was the first attempt
+        elif isinstance(response, Exception):
+            self._keep(self._propose_again(action, response))
+        elif isinstance(response, BaseException):
+            raise response
         else:
-            self.post(self._read_answer(answer))
+            self.post(self._read_answer(response))
 
     async def _propose_again(self, action: Decide, failure: Exception) -> None:
         self.post(self._read_answer(await self._insist_on(action, failure)))
 
-    def _asked(self, action: AskLastResource, answer: Ending | Exception | None) -> None:
-        if answer == FINISHED:
+    def _asked(self, action: AskLastResource, response: Ending | Exception | None) -> None:
+        if response == FINISHED:
             self.post(Answered(Verdict.COMMIT))
         else:
             self._start_task(action)
 
-    def _recorded(self, action: RecordAnswer, answer: Verdict | BaseException | None) -> None:
-        if isinstance(answer, Exception):
-            self._start_task(action)  # which insists
-        elif isinstance(answer, BaseException):
-            raise answer
+    def _recorded(self, action: RecordAnswer, response: Verdict | BaseException | None) -> None:
+        if isinstance(response, Exception):
+            self._start_task(action)  # the regular path retries
+        elif isinstance(response, BaseException):
+            raise response
         else:
-            self.post(self._read_recorded(answer))
+            self.post(self._read_recorded(response))
 
-    def _committed(self, action: Commit, answer: Ending | Exception | None) -> None:
-        if isinstance(answer, Ending):
-            self.post(Finished(action.branch.id, answer))
+    def _committed(self, action: Commit, response: Ending | Exception | None) -> None:
+        if isinstance(response, Ending):
+            self.post(Finished(action.branch.id, response))
         else:
             self._start_task(action)
 
@@ -597,4 +602,4 @@ _TAKES: dict[type, Callable[[Driver, Any, Any], None]] = {
     RecordAnswer: Driver._recorded,
     Commit: Driver._committed,
 }
-"""Who takes the answer to what was sent without a task."""
+"""The method that handles the response to each action sent on the fast path."""

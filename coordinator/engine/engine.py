@@ -1,7 +1,8 @@
-"""Owns the running transactions of one open coordinator: begins, drives, beats, drains.
+"""The engine that owns the running transactions of one open coordinator.
 
-One engine lives on one event loop from `start` to `stop`. It draws the ids, keeps a driver for each
-transaction, writes finished marks in batches, and tells the other members what it drives.
+An engine runs on one event loop from `start` to `stop`. It generates ids, keeps a driver for each
+transaction, writes completion records in batches, and sends heartbeats that list its in-flight
+transactions.
 """
 
 from __future__ import annotations
@@ -60,50 +61,50 @@ logger = logging.getLogger("syncpoint.engine")
 MARKS_INTERVAL_SECONDS = 0.2
 PUBLISHED_AFTER_SECONDS = 1.0
 GATE_MOST = 1000
-"""Without participants that name a smaller bound."""
+"""The concurrency limit if no participant sets one."""
 UNRECORDED_MOST = 1000
 ASKED_AGAIN_SECONDS = 5.0
-"""So long nobody asks the other members anything while there is no news of them."""
+"""How long the list of members is cached when no change is signaled."""
 AWAITED_MOST = 100
-"""So many waits for locks are told to others."""
+"""The maximum number of lock waits in a heartbeat."""
 
 
 def draw_member_id() -> MemberId:
-    """A fresh name for one opening of a coordinator."""
+    """Generate a member id for one opening of a coordinator."""
     return MemberId(secrets.token_hex(8))
 
 
 def _draw_branch_ids() -> Iterator[BranchId]:
-    """Fresh ones for ever; the kernel is asked for many at once, since asking takes the time."""
+    """Yield random branch ids, fetching randomness in batches to save system calls."""
     while True:
-        drawn = os.urandom(8 * 64).hex()
-        for at in range(0, len(drawn), 16):
-            yield BranchId(drawn[at : at + 16])
+        digits = os.urandom(8 * 64).hex()
+        for offset in range(0, len(digits), 16):
+            yield BranchId(digits[offset : offset + 16])
 
 
 def now_ms() -> int:
-    """The wall clock in milliseconds since the epoch: for ids and for people, never for safety."""
+    """Return the wall clock in Unix milliseconds. For ids and display, never for safety."""
     return int(time.time() * 1000)
 
 
 UNANSWERED = LogUnavailable, ConfigurationError
-"""What asking the log raises when it does not answer, or lets this process in no more."""
+"""The errors raised when the log does not respond or no longer accepts this process."""
 
 
 _goes_on: ContextVar[bool] = ContextVar("syncpoint_goes_on", default=False)
 
 
 def go_on() -> None:
-    """From now on the calling task works at what was begun before, and whatever it begins."""
+    """Let the calling task start transactions on a drained member, to finish earlier work."""
     _goes_on.set(True)
 
 
 class Duty:
-    """Which order to drain a member obeys, and what it asks of others.
+    """The drain order that this member follows, and the orders that it has issued to others.
 
-    Orders travel with the beats of the member that gives them, until the other one says with its
-    own that it has obeyed. So every member can be reached, in whichever process and on whichever
-    machine it runs, and nothing is kept: a process that starts anew is a new member.
+    An order is repeated in the issuer's heartbeats until the target acknowledges it in its own.
+    Orders therefore reach members on any machine, and nothing is persisted: a restarted process is
+    a new member.
     """
 
     def __init__(self, member: MemberId) -> None:
@@ -112,44 +113,46 @@ class Duty:
         self.given: dict[MemberId, DrainOrder] = {}
 
     def hear(self, alive: Mapping[MemberId, Beat]) -> bool:
-        """Take in what the members say; True if this one obeys an order that is new to it."""
+        """Process the members' heartbeats. Return True if this member received a new order."""
         self.given = {
             member: order
             for member, order in self.given.items()
             if member in alive and alive[member].obeys.number < order.number
         }
-        orders = (beat.orders.get(self._member, self.obeys) for beat in alive.values())
-        latest = max(orders, key=lambda each: each.number, default=self.obeys)
+        orders = (heartbeat.orders.get(self._member, self.obeys) for heartbeat in alive.values())
+        latest = max(orders, key=lambda candidate: candidate.number, default=self.obeys)
         if latest.number <= self.obeys.number:
             return False
         self.obeys = latest
         return True
 
-    def refuse_new_work(self, what: str) -> None:
-        """Raise `TransactionAborted` (retryable) for `what` would begin on a drained member."""
+    def refuse_new_work(self, operation: str) -> None:
+        """Raise a retryable `TransactionAborted` naming `operation` if this member is drained."""
         if self.obeys.drains and not _goes_on.get():
             raise TransactionAborted(
-                f"{what} cannot begin here: {self.obeys.by} has drained this process "
+                f"{operation} cannot begin here: {self.obeys.by} has drained this process "
                 f"({self.obeys.reason}); another one can run it",
                 retryable=True,
             )
 
 
 class Without:
-    """The surroundings of a driver, with circuit breakers in place of some participants."""
+    """A `DriverContext` in which some participants are replaced by circuit breakers."""
 
-    def __init__(self, around: Surroundings, away: Mapping[str, UnlistedParticipant]) -> None:
-        self.participants: Mapping[str, Any] = {**around.participants, **away}
+    def __init__(self, context: Surroundings, unlisted: Mapping[str, UnlistedParticipant]) -> None:
+        self.participants: Mapping[str, Any] = {**context.participants, **unlisted}
         self.prompt: Mapping[str, Prompt] = {
-            name: each for name, each in around.prompt.items() if name not in away
+            name: participant
+            for name, participant in context.prompt.items()
+            if name not in unlisted
         }
         self.carriers: Mapping[str, Carrier] = {}
-        self.log = around.log
-        self.measures = around.measures
-        self.retry_first = around.retry_first
-        self.retry_most = around.retry_most
-        self.mark = around.mark
-        self.ended = around.ended
+        self.log = context.log
+        self.measures = context.measures
+        self.retry_first = context.retry_first
+        self.retry_most = context.retry_most
+        self.mark = context.mark
+        self.ended = context.ended
 
 
 class Engine:
@@ -163,7 +166,7 @@ class Engine:
         member: MemberId,
         participants: Mapping[str, Participant],
         settings: Settings,
-        measures: Measures | None = None,
+        stats: Measures | None = None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.log = log
@@ -176,19 +179,19 @@ class Engine:
         for participant in participants.values():
             self.join(participant)
         self.settings = settings
-        self.measures = measures or Measures()
+        self.measures = stats or Measures()
         self.payloads = Payloads()
         self.retry_first = settings.retry_first
         self.retry_most = settings.retry_most
         self.gate = Gate(settings.active_most, most=self._at_once())
         self.members_seen = 1
         self.known: Mapping[MemberId, Beat] = {}
-        """The living members as they were when somebody asked last."""
+        """The live members and their heartbeats, as last read."""
         self._asked = float("-inf")
         self.sweeps = False
-        """Whether this process ends what is left in its participants, round after round."""
+        """True if this process runs periodic recovery sweeps."""
         self.is_daemon = False
-        """It recovers for others, and begins nothing itself."""
+        """True if this process only recovers for others and starts no transactions."""
         self.duty = Duty(member)
         self.drivers: dict[TransactionId, Driver] = {}
         self._answered: dict[TransactionId, tuple[float, float]] = {}
@@ -203,26 +206,31 @@ class Engine:
         self._beats = 0
         self._closing = False
         self.awaited_locks: dict[object, tuple[str, float]] = {}
-        """For which lock tasks wait here, and since when by the loop's clock."""
+        """For each task that waits for a lock, the lock's name and the wait's start in loop time.
+        """
         self.releasing: set[tuple[str, TransactionId]] = set()
         """The names and tickets of the locks whose release the log has not confirmed yet."""
         self._retries: set[asyncio.Task[None]] = set()
         self._unheard: LogUnavailable | None = None
-        """Why the last beat failed: decisions would fare no better, and leave branches prepared."""
+        """The error of the last heartbeat. Decisions would fail too, leaving branches prepared."""
         self._idle = asyncio.Event()
         self._background: list[asyncio.Task[None]] = []
 
     def join(self, participant: Participant) -> None:
-        """Let a participant take part that is open now."""
+        """Make an open participant available to transactions."""
         self.participants = {**self.participants, participant.name: participant}
         if isinstance(participant, Prompt):
             self.prompt = {**self.prompt, participant.name: participant}
-        home = self.log.home if isinstance(self.log, CarriedLog) else None
-        if home and isinstance(participant, Carrier) and participant.identity == home.identity:
+        location = self.log.home if isinstance(self.log, CarriedLog) else None
+        if (
+            location
+            and isinstance(participant, Carrier)
+            and participant.identity == location.identity
+        ):
             self.carriers = {**self.carriers, participant.name: participant}
 
     async def start(self) -> None:
-        """Become a member, then beat and write marks in the background."""
+        """Join the cluster, and start the heartbeat and completion tasks."""
         await self.members.join(self.member, self._beat())
         # Read after joining, so that from here on our clock holds the horizon back.
         self.horizon = (await self.log.read(self.newest)).horizon
@@ -237,7 +245,7 @@ class Engine:
         await self.clock.refresh(self.log, self.participants.values(), id_time_ms(self.horizon))
 
     async def stop(self) -> None:
-        """Begin nothing more, abort what only works, let second phases end, leave."""
+        """Reject new transactions, abort active ones, wait for phase two, and leave the cluster."""
         self._closing = True
         for driver in list(self.drivers.values()):
             if driver.core.phase is Phase.ACTIVE:
@@ -253,7 +261,7 @@ class Engine:
             await self.write_marks()
             await self.members.leave()
         except UNANSWERED as error:
-            message = "closing before the last finished marks are written: %s"
+            message = "closing before the last completion records are written: %s"
             log_event(logger, logging.WARNING, "marks-late", message, error, error=str(error))
 
     async def _drain(self) -> None:
@@ -276,11 +284,12 @@ class Engine:
     # Transactions.
 
     def draw(self) -> TransactionId:
-        """A fresh id for a transaction.
+        """Generate an id for a new transaction.
 
-        Raises `TransactionError` while closing, and `LogUnavailable` while the log does not answer
-        or is full, or when the clock is so far behind the horizon that it would refuse the
-        decision: nothing was begun.
+        Raises:
+            TransactionError: The coordinator is closing.
+            LogUnavailable: The log is unreachable or full, or the clock is so far behind the
+                horizon that the log would reject the decision.
         """
         if self._closing:
             raise TransactionError("the coordinator is closing: no transaction can begin")
@@ -300,9 +309,9 @@ class Engine:
         claims: tuple[Claim, ...] = (),
         transaction: TransactionId | None = None,
     ) -> Driver:
-        """Start driving a transaction, under a fresh id or one just drawn. `timeout` in seconds.
+        """Start driving a transaction with a deadline `timeout` seconds from now.
 
-        Raises what `draw` raises.
+        Unless a freshly generated id is given, this calls `generate_id` and raises its errors.
         """
         transaction = transaction or self.draw()
         deadline = self.loop.time() + timeout
@@ -314,34 +323,35 @@ class Engine:
         return driver
 
     def _refuse_near_horizon(self, transaction: TransactionId) -> None:
-        # A horizon that has never moved is the log's creation, and may be a moment ago.
-        drawn_ms, horizon_ms = id_time_ms(transaction), id_time_ms(self.horizon)
+        """Raise `LogUnavailable` if the id's timestamp is too close to the log's horizon."""
+        # A horizon that has never moved is the log's creation time, which may be very recent.
+        id_ms, horizon_ms = id_time_ms(transaction), id_time_ms(self.horizon)
         moved = horizon_ms > self.identity.created_ms
         margin_ms = int(self.settings.retention * 500)
-        if drawn_ms < self._latest_clock_ms - margin_ms:
-            # The horizon may have risen by what our beats said before the clock was set back.
+        if id_ms < self._latest_clock_ms - margin_ms:
+            # Heartbeats sent before the clock was set back may have raised the horizon.
             raise LogUnavailable(
-                f"this clock says {_shown(drawn_ms)}, but it has said "
+                f"this clock says {_shown(id_ms)}, but it has said "
                 f"{_shown(self._latest_clock_ms)} before: correct it and begin again"
             )
-        if drawn_ms < horizon_ms + (margin_ms if moved else 0):
+        if id_ms < horizon_ms + (margin_ms if moved else 0):
             raise LogUnavailable(
-                f"this clock says {_shown(drawn_ms)}, but the log has forgotten everything before "
+                f"this clock says {_shown(id_ms)}, but the log has forgotten everything before "
                 f"{_shown(horizon_ms)}: one of the cluster's clocks is wrong; correct it and begin "
                 "again. If a clock was ahead, run `syncpoint log restored --clock-was-ahead`"
             )
 
     def remember_unrecorded(self, core: Transaction) -> None:
-        """The id of a transaction that no record will tell of gets known, at its end or later."""
+        """Remember a transaction whose id became known too late for its outcome to be recorded."""
         self._unrecorded[core.id] = core
         if len(self._unrecorded) > UNRECORDED_MOST:
             del self._unrecorded[next(iter(self._unrecorded))]
 
     def unrecorded(self, transaction: TransactionId) -> Outcome | None:
-        """How it stands, as far as this process knows, where no record will tell; None elsewhere.
+        """Return the locally known outcome of a transaction without a record, or None for others.
 
-        Unknown while its one branch is being committed in one phase, and after its database has
-        lost track. An abort in the log would lie about all of them.
+        The outcome is UNKNOWN during a one-phase commit, and after the database has lost track of
+        it. Recording an abort for any of these transactions could contradict what happened.
         """
         driver = self.drivers.get(transaction)
         if driver is not None and driver.core.phase is Phase.ONE_PHASE:
@@ -352,18 +362,18 @@ class Engine:
     async def recover(
         self,
         case: Case,
-        away: Mapping[str, UnlistedParticipant] | None = None,
+        unlisted: Mapping[str, UnlistedParticipant] | None = None,
         *,
         seconds: float | None = None,
     ) -> Driver:
-        """Drive a transaction found by the sweep as far as it goes now.
+        """Drive a transaction found by a sweep as far as is possible now.
 
-        Requests to the participants in `away` use their circuit breakers. What takes longer than
-        `seconds`, by default the longest deadline, goes on behind the caller.
+        Requests to the participants in `unlisted` use their circuit breakers. After `seconds`
+        (default: `timeout_max`) the call returns, and the driver continues in the background.
         """
         core = Transaction.in_doubt(case.transaction, case.branches)
-        around = Without(self, away) if away else self
-        driver = Driver(around, core, patience=Patience.ONCE)
+        context = Without(self, unlisted) if unlisted else self
+        driver = Driver(context, core, patience=Patience.ONCE)
         if case.record is not None:
             driver.stands = Stands(case.record, ours=False)
         if transaction_log.logger.isEnabledFor(logging.DEBUG):
@@ -378,20 +388,25 @@ class Engine:
         return driver
 
     def answered(self, transaction: TransactionId, deadline: float) -> None:
-        """Branches of another member's transaction are prepared here, and it has their votes.
+        """List another member's transaction in heartbeats, after preparing branches for it.
 
-        They are told of until that member tells of them itself, lest a sweep take them for left.
+        This lasts until that member's own heartbeats list it, so that no sweep treats the branches
+        as abandoned.
         """
-        told_until = self.loop.time() + PUBLISHED_AFTER_SECONDS
-        self._answered[transaction] = told_until + 2 * self.settings.beat_interval, deadline
+        publish_at = self.loop.time() + PUBLISHED_AFTER_SECONDS
+        self._answered[transaction] = publish_at + 2 * self.settings.beat_interval, deadline
 
     def told(self, transaction: TransactionId) -> None:
-        """Its member has said how the transaction ended."""
+        """Stop listing a transaction whose owner has reported its outcome."""
         self._answered.pop(transaction, None)
 
     def _at_once(self) -> int:
-        """Who was let in must never wait for a connection or a slot that others of them hold."""
-        bounds = [each.at_once for each in self.participants.values() if isinstance(each, Bounded)]
+        """Return the smallest participant limit, so admitted transactions never wait on a pool."""
+        bounds = [
+            participant.at_once
+            for participant in self.participants.values()
+            if isinstance(participant, Bounded)
+        ]
         return min(bounds, default=GATE_MOST)
 
     def mark(self, mark: Mark) -> None:
@@ -410,22 +425,26 @@ class Engine:
         if driver.patience is Patience.FOR_EVER:
             self.measures.ended[driver.outcome] += 1
             self.measures.took.add(self.loop.time() - driver.born)
-        elif driver.core.phase is Phase.ENDED:  # else the next round tries again
+        elif driver.core.phase is Phase.ENDED:  # otherwise the next sweep retries
             self.measures.recovered[driver.outcome] += 1
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
-        """As `Members.alive`; what others ask of this member is heard, and obeyed from now on."""
+        """Read the live members' heartbeats, and apply any drain order addressed to this member."""
         self.known, self._asked = await self.members.alive(promptly=promptly), self.loop.time()
         if self.duty.hear(self.known):
             order = self.duty.obeys
-            message = "begins %s, as %s has ordered: %s"
-            told = "nothing more" if order.drains else "transactions again", order.by, order.reason
+            message = "%s, as ordered by %s: %s"
+            arguments = (
+                "drained" if order.drains else "resumed",
+                order.by,
+                order.reason,
+            )
             fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
-            log_event(logger, logging.WARNING, "ordered", message, *told, **fields)
+            log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
         return self.known
 
     async def living(self) -> Collection[MemberId]:
-        """Who lives; the members are asked only if there is news, or after a while."""
+        """Return the live members, from the cache unless it is stale or a change was signaled."""
         if self.members.has_news() or self.loop.time() - self._asked > ASKED_AGAIN_SECONDS:
             await self.alive(promptly=True)
         return self.known.keys()
@@ -434,7 +453,7 @@ class Engine:
 
     @property
     def is_heartbeat_failing(self) -> bool:
-        """True from a failed heartbeat until the next successful one; `draw` raises meanwhile."""
+        """True from a failed heartbeat until the next successful one. No transaction can start."""
         return self._unheard is not None
 
     def run_until_closed(self, work: Coroutine[object, None, None]) -> None:
@@ -452,7 +471,7 @@ class Engine:
             self.gate.most = self._at_once()
             try:
                 await self.members.beat(self._beat())
-                if not self.sweeps:  # a sweep looks around by itself
+                if not self.sweeps:  # sweeps refresh the members themselves
                     await self.living()
                 self._unheard, failures = None, 0
             except UNANSWERED as error:
@@ -475,25 +494,25 @@ class Engine:
             if now - driver.born < PUBLISHED_AFTER_SECONDS or driver.core.phase is Phase.ONE_PHASE:
                 continue
             if driver.core.private and not driver.core.decided:
-                # Whoever can read the id may ask for an abort, so the commit must be recorded.
+                # Anyone who can read the id may request an abort, so the commit must be recorded.
                 driver.post(Published())
             branches = tuple(branch.participant for branch in driver.core.branches)
-            left = max(driver.deadline - now, 0.0)
+            remaining = max(driver.deadline - now, 0.0)
             phase = driver.core.phase.value
-            in_flight.append(InFlight(driver.core.id, left, phase, branches, driver.locks))
-        self._answered = {name: each for name, each in self._answered.items() if each[0] > now}
+            in_flight.append(InFlight(driver.core.id, remaining, phase, branches, driver.locks))
+        self._answered = {name: entry for name, entry in self._answered.items() if entry[0] > now}
         for name, (_, deadline) in self._answered.items():
             in_flight.append(InFlight(name, max(deadline - now, 0.0), Phase.PREPARING.value))
-        sweeps = tuple(self.participants) if self.sweeps else ()
+        swept = tuple(self.participants) if self.sweeps else ()
         return Beat(
             clock_ms,
             self._beats,
             in_flight,
-            sweeps,
+            swept,
             self.measures.tally(),
             self.duty.obeys,
             self.duty.given,
-            sum(each.patience is Patience.FOR_EVER for each in self.drivers.values()),
+            sum(entry.patience is Patience.FOR_EVER for entry in self.drivers.values()),
             socket.gethostname(),
             os.getpid(),
             self.is_daemon,
@@ -503,7 +522,7 @@ class Engine:
         )
 
     def _awaits(self, now: float) -> dict[str, float]:
-        """The locks that are waited for, and the longest wait for each."""
+        """Return the longest current wait, in seconds, for each awaited lock."""
         waits = sorted(self.awaited_locks.values(), key=lambda wait: -wait[1])
         return {name: now - since for name, since in waits[-AWAITED_MOST:]}
 
@@ -517,22 +536,22 @@ class Engine:
                 failures = 0
             except UNANSWERED as error:
                 failures += 1
-                message = "finished marks are late: %s"
+                message = "completion records are delayed: %s"
                 log_event(
                     logger, retry_level(failures), "marks-late", message, error, error=str(error)
                 )
 
     async def write_marks(self) -> None:
-        """Write the finished marks that wait; raises `LogUnavailable` and keeps them."""
-        marks, self._marks = self._marks, []
+        """Write the queued completion records. On `LogUnavailable` they stay queued."""
+        completions, self._marks = self._marks, []
         self._is_marked.clear()
-        if not marks:
+        if not completions:
             return
         failpoint.reach("forget:before", self)
         try:
-            await self.log.finish(marks)
+            await self.log.finish(completions)
         except UNANSWERED:
-            self._marks = marks + self._marks
+            self._marks = completions + self._marks
             self._is_marked.set()
             raise
         failpoint.reach("forget:after", self)

@@ -1,19 +1,20 @@
-"""How many transactions are let into the databases at once.
+"""Adaptive limit on the number of transactions that use the databases concurrently.
 
-More at once than keep this process busy only wait for each other, with their locks and connections
-held. By Little's law so many are enough as the time of a statement is longer than the processor's
-time that this process spends on one, and twice as many where times vary (the gain of TCP BBR): 8 do
-for a database next door, some 100 for one that is 20 ms away. A queue of our own making must not
-ask for more of itself. So the time that counts is the least that was seen lately, as in TCP Vegas
-and Netflix's concurrency-limits, and while this process is busy the limit does not rise.
+Transactions beyond the number that keeps this process busy only wait for each other while holding
+locks and connections. By Little's law that number is a statement's latency divided by the CPU time
+that this process spends on it, doubled to allow for variance (the gain of TCP BBR). That is about 8
+for a nearby database and about 100 for one that is 20 ms away. Queueing caused by this process must
+not raise the limit, so the limiter uses the minimum recent latency, as TCP Vegas and Netflix's
+concurrency-limits do, and never raises the limit while the process is CPU-bound.
 
-Nobody who was let in ever waits here again, and no more are inside than the smallest pool has
-connections: transactions that cross pools in different orders cannot wait for each other. One that
-is begun inside another one uses the token of the outer and asks for none.
+An admitted transaction never waits here again, and there are no more slots than the smallest pool
+has connections. Transactions that use pools in different orders therefore cannot deadlock. A nested
+transaction shares the slot of the outer one.
 
-A body that waits for something else keeps its connections but, after a while, not its place: the
-place is *lent*. When the body works again it counts again, at once, since it may hold row locks
-that others wait for; until somebody leaves there is then one more than the limit.
+A transaction that waits for something other than a database keeps its connections, but after a
+while its slot is *suspended* and stops counting against the limit. Its next statement reactivates
+the slot without waiting, because it may hold row locks that others need. The limit is then exceeded
+until another slot is released.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from syncpoint.coordinator.runtime.alarm import alarm_of
 PATIENCE_LEAST = 0.005
 PATIENCE_MOST = 0.5
 PATIENCE_STATEMENTS = 4
-"""A place is lent after the time of so many statements, within these bounds in seconds."""
+"""A slot is suspended after idling for this many mean latencies, within the bounds above."""
 
 WINDOW_STATEMENTS = 1000
-"""After so many statements their number, the least of their times and our work count anew."""
+"""The number of statements in one window of latency and CPU measurements."""
 
 HEADROOM = 2
 BUSY_SHARE = 0.75
-"""Of the time between two such looks: a process that works for longer needs no more at once."""
+"""A process that uses more than this fraction of a window as CPU time is CPU-bound."""
 
 _MEAN_OVER = 64
 _HOLDERS_SHOWN = 5
@@ -47,76 +48,77 @@ _T = TypeVar("_T")
 
 
 class Line(Generic[_T]):
-    """Who waits, first come first served, each until a time of its own.
+    """A FIFO queue of waiters, each with its own deadline.
 
-    `undo` takes back what was given to one that was cancelled in the moment of being served.
+    `undo` is called with the item of a waiter that is cancelled just after being woken.
     """
 
     def __init__(self, undo: Callable[[_T], None]) -> None:
         self._undo = undo
         self.turns: dict[asyncio.Future[None], _T] = {}
-        """Who waits, in order; for others to read."""
+        """The waiters and their items, in order. Read-only for other classes."""
 
-    async def wait(self, item: _T, until: float, refusal: Callable[[], str]) -> None:
-        """Return once `serve` returned `item`; `TimeoutError(refusal())` at `until`.
+    async def wait(self, item: _T, until: float, describe_timeout: Callable[[], str]) -> None:
+        """Wait until `wake_next` returns `item`. If this raises, the item was not served.
 
-        `until` is in seconds of the loop's clock. Whatever is raised, the item is not served.
+        Raises:
+            TimeoutError: At `until`, in loop time, with the message from `describe_timeout`.
         """
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[None] = loop.create_future()
-        self.turns[turn] = item
-        alarm = alarm_of(loop)
-        alarm.set(turn, until, partial(self._refuse, turn, refusal))
+        waiter: asyncio.Future[None] = loop.create_future()
+        self.turns[waiter] = item
+        timer = alarm_of(loop)
+        timer.set(waiter, until, partial(self._refuse, waiter, describe_timeout))
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled() and turn.exception() is None:
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
                 self._undo(item)
             raise
         finally:
-            alarm.clear(turn)
-            self.turns.pop(turn, None)
+            timer.clear(waiter)
+            self.turns.pop(waiter, None)
 
     def serve(self) -> _T | None:
-        """End the wait of the first and return its item; None when nobody waits."""
+        """Wake the first waiter and return its item, or None if the queue is empty."""
         while self.turns:
-            turn = next(iter(self.turns))
-            item = self.turns.pop(turn)
-            if not turn.done():
-                turn.set_result(None)
+            waiter = next(iter(self.turns))
+            item = self.turns.pop(waiter)
+            if not waiter.done():
+                waiter.set_result(None)
                 return item
         return None
 
     def refuse_all(self, reason: str) -> None:
-        """End every wait with `TimeoutError(reason)`."""
-        for turn in list(self.turns):
-            self._refuse(turn, lambda: reason)
+        """Fail every waiter with `TimeoutError(reason)`."""
+        for waiter in list(self.turns):
+            self._refuse(waiter, lambda: reason)
 
-    def _refuse(self, turn: asyncio.Future[None], refusal: Callable[[], str]) -> None:
-        if not turn.done():
-            turn.set_exception(TimeoutError(refusal()))
+    def _refuse(self, waiter: asyncio.Future[None], describe_timeout: Callable[[], str]) -> None:
+        if not waiter.done():
+            waiter.set_exception(TimeoutError(describe_timeout()))
 
 
 class Admission:
-    """A transaction's right to be in the databases, from before its first connection to its end.
+    """A transaction's permit to use the databases, from before its first connection to its end.
 
-    The owner says `busy()` before and `idle()` after each statement, in pairs that may overlap, and
-    from any thread; everything else happens on the gate's event loop.
+    The owner calls `busy()` before and `idle()` after each statement. These pairs may overlap and
+    may come from any thread. Everything else runs on the limiter's event loop.
     """
 
     __slots__ = ("_gate", "_lent", "_running", "_since", "entered", "name")
 
-    def __init__(self, gate: Gate, name: str) -> None:
+    def __init__(self, limiter: Gate, name: str) -> None:
         self.name = name
         self.entered = 0.0
-        """When it was let in, in seconds of the loop's clock."""
-        self._gate = gate
+        """When the slot was acquired, in loop time."""
+        self._gate = limiter
         self._lent = False
         self._running = 0
         self._since = 0.0
 
     def busy(self) -> None:
-        """A statement begins. Never waits: a place that was lent is simply taken again."""
+        """Note the start of a statement, reactivating a suspended slot without waiting."""
         if not self._running:
             self._since = self._gate.clock()
             if self._lent:
@@ -124,7 +126,7 @@ class Admission:
         self._running += 1
 
     def idle(self) -> None:
-        """A statement has ended, however it did."""
+        """Note the end of a statement, successful or not."""
         self._running -= 1
         if not self._running:
             now = self._gate.clock()
@@ -132,16 +134,20 @@ class Admission:
             self._since = now
 
     def leave(self) -> None:
-        """The transaction has ended everywhere: let the next one in. Harmless when repeated."""
+        """Release the slot and admit the next waiter. Idempotent."""
         self._gate._leave(self)
 
 
 class Gate:
-    """Lets transactions in, first come first served, on the event loop it was made on.
+    """FIFO limit on the number of transactions that use the databases concurrently.
 
-    `limit` are let in at once on a database that is near, more on one that is far. `most` is the
-    size of the smallest pool, which bounds them all, those whose place is lent as well. It may be
-    set anew at any time. `work_clock` tells the processor's time of this process, in seconds.
+    Bound to the event loop on which it was created.
+
+    Args:
+        limit: The limit for a nearby database. It grows with latency.
+        max_slots: The size of the smallest pool. Bounds all slots, including suspended ones, and
+            can be changed at any time.
+        cpu_clock: Returns the CPU time of this process, in seconds.
     """
 
     def __init__(
@@ -155,7 +161,7 @@ class Gate:
         self._want(limit)
         self._holders: dict[Admission, None] = {}
         self._counted = 0
-        self._lock = threading.Lock()  # threads say busy and idle for themselves
+        self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
         self._line: Line[Admission] = Line(undo=self._leave)
         self._timer: asyncio.TimerHandle | None = None
         self._mean = 0.0
@@ -169,111 +175,112 @@ class Gate:
 
     @property
     def limit(self) -> int:
-        """How many are let in just now, without those whose place is lent."""
+        """The current limit on active slots, which excludes suspended ones."""
         return self._limit
 
     @property
     def most(self) -> int:
-        """How many may be inside, those whose place is lent as well; at least one is let in."""
+        """The limit on all slots, including suspended ones. At least 1."""
         return self._most
 
     @most.setter
-    def most(self, most: int) -> None:
-        self._most = max(1, most)
+    def most(self, max_slots: int) -> None:
+        self._most = max(1, max_slots)
         self._want(self._wanted)
 
-    def _want(self, wanted: int) -> None:
-        self._wanted = wanted
-        self._limit = max(1, min(max(self._least, wanted), self._most))
+    def _want(self, target: int) -> None:
+        self._wanted = target
+        self._limit = max(1, min(max(self._least, target), self._most))
 
     @property
     def patience(self) -> float:
-        """After how many seconds without a statement a place is lent, if others wait."""
+        """The seconds without a statement after which a slot is suspended, if others wait."""
         return min(max(PATIENCE_LEAST, PATIENCE_STATEMENTS * self._mean), PATIENCE_MOST)
 
     @property
     def inside(self) -> int:
-        """How many were let in and have not left, those whose place is lent as well."""
+        """The number of held slots, including suspended ones."""
         return len(self._holders)
 
     @property
     def waiting(self) -> int:
-        """How many wait to be let in."""
+        """The number of transactions that are waiting for a slot."""
         return len(self._line.turns)
 
     def holders(self) -> list[tuple[str, float]]:
-        """Who is inside and for how many seconds, oldest first."""
+        """Return the name of each slot holder and the seconds it has held it, oldest first."""
         now = self.clock()
-        return [(token.name, now - token.entered) for token in self._holders]
+        return [(slot.name, now - slot.entered) for slot in self._holders]
 
     def try_enter(self, name: str) -> Admission | None:
-        """A token if there is room that nobody waits for; never waits itself."""
+        """Return a slot if one is free after serving all waiters, or else None. Never waits."""
         if self._line.turns:
             self._admit()
         if not self._has_room:
             return None
-        token = Admission(self, name)
-        self._let_in(token)
-        return token
+        slot = Admission(self, name)
+        self._let_in(slot)
+        return slot
 
     async def enter(self, name: str, until: float) -> Admission:
-        """A token, when it is this one's turn; without suspending if there is room.
+        """Wait for a slot. Does not yield to the event loop if one is free.
 
-        `until` is in seconds of the loop's clock: then `TimeoutError` is raised, naming who is
-        inside. Nothing is held in that case, so that trying again later is safe.
+        Raises:
+            TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
+                is safe.
         """
-        token = self.try_enter(name)
-        if token is not None:
-            return token
-        token = Admission(self, name)
-        began = self.clock()
+        slot = self.try_enter(name)
+        if slot is not None:
+            return slot
+        slot = Admission(self, name)
+        started = self.clock()
         if self._timer is None:
-            self._timer = self._call_at(began, self._look)
-        await self._line.wait(token, until, lambda: self._refusal(began))
-        return token
+            self._timer = self._call_at(started, self._look)
+        await self._line.wait(slot, until, lambda: self._refusal(started))
+        return slot
 
     @property
     def _has_room(self) -> bool:
         return self._counted < self._limit and len(self._holders) < self._most
 
-    def _let_in(self, token: Admission) -> None:
-        token.entered = token._since = self.clock()
-        self._holders[token] = None
+    def _let_in(self, slot: Admission) -> None:
+        slot.entered = slot._since = self.clock()
+        self._holders[slot] = None
         with self._lock:
             self._counted += 1
 
     def _admit(self) -> None:
         while self._line.turns and self._has_room:
-            token = self._line.serve()
-            if token is not None:
-                self._let_in(token)
+            slot = self._line.serve()
+            if slot is not None:
+                self._let_in(slot)
 
-    def _leave(self, token: Admission) -> None:
-        if token not in self._holders:
+    def _leave(self, slot: Admission) -> None:
+        if slot not in self._holders:
             return
-        del self._holders[token]
+        del self._holders[slot]
         with self._lock:
-            if not token._lent:
+            if not slot._lent:
                 self._counted -= 1
-            token._lent = False
+            slot._lent = False
         self._admit()
 
-    def _lend(self, token: Admission, lent: bool) -> None:
+    def _lend(self, slot: Admission, suspended: bool) -> None:
         with self._lock:
-            if token._lent is not lent:
-                token._lent = lent
-                self._counted += -1 if lent else 1
+            if slot._lent is not suspended:
+                slot._lent = suspended
+                self._counted += -1 if suspended else 1
 
     def _look(self) -> None:
-        """While somebody waits: lend the places of bodies that do not work, and look again."""
+        """Suspend idle slots in favor of waiters, and reschedule while any waiter remains."""
         self._timer = None
         now = self.clock()
         self._admit()
-        for token in sorted(self._holders, key=lambda token: token._since):
+        for slot in sorted(self._holders, key=lambda slot: slot._since):
             if not self._line.turns:
                 break
-            if not token._lent and not token._running and now - token._since >= self.patience:
-                self._lend(token, True)
+            if not slot._lent and not slot._running and now - slot._since >= self.patience:
+                self._lend(slot, True)
                 self._admit()
         if self._line.turns:
             self._timer = self._call_at(now + self.patience, self._look)
@@ -289,28 +296,28 @@ class Gate:
             self._want(min(self._wanted, self._enough))
 
     def _end_window(self) -> None:
-        now, work_now = self.clock(), self._work_clock()
-        worked = work_now - self._work_began
-        self._work_seconds = max(worked / self._window, 1e-6)
+        now, cpu_now = self.clock(), self._work_clock()
+        cpu_used = cpu_now - self._work_began
+        self._work_seconds = max(cpu_used / self._window, 1e-6)
         self._least_seconds = self._window_least
-        busy = worked > BUSY_SHARE * (now - self._window_began)
+        busy = cpu_used > BUSY_SHARE * (now - self._window_began)
         self._want(min(self._wanted, self._enough) if busy else self._enough)
-        self._window_began, self._work_began = now, work_now
+        self._window_began, self._work_began = now, cpu_now
         self._window, self._window_least = 0, math.inf
 
     @property
     def _enough(self) -> int:
         return math.ceil(HEADROOM * self._least_seconds / self._work_seconds)
 
-    def _refusal(self, began: float) -> str:
+    def _refusal(self, started: float) -> str:
         return (
-            f"no turn at the databases within {self.clock() - began:.3g} s: {self.limit} "
-            f"transactions may work there at once, and now these do: {describe(self.holders())}"
+            f"timed out after {self.clock() - started:.3g} s waiting for a transaction slot "
+            f"(concurrency limit: {self.limit}). Slots are held by: {describe(self.holders())}"
         )
 
 
 def describe(holders: Sequence[tuple[str, float]]) -> str:
-    """The first of them, with the seconds they have held, for a message to people."""
-    shown = ", ".join(f"{name} for {age:.3g} s" for name, age in holders[:_HOLDERS_SHOWN])
+    """Format the first few holders, with how long each has held on, for an error message."""
+    listed = ", ".join(f"{name} for {age:.3g} s" for name, age in holders[:_HOLDERS_SHOWN])
     more = len(holders) - _HOLDERS_SHOWN
-    return f"{shown} and {more} others" if more > 0 else shown or "nobody"
+    return f"{listed} and {more} others" if more > 0 else listed or "nobody"

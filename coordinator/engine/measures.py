@@ -1,8 +1,8 @@
-"""What a coordinator counts and times: the one seam that engine, drivers, log and sweep report to.
+"""The counters and timings of a coordinator, updated by engine, drivers, log and recovery.
 
-Plain numbers, kept as long as the `Coordinator`, over all of its openings. Nobody is told of them;
-who wants them reads them, as `coordinator.metrics` does for Prometheus. They are changed on the
-coordinator's event loop, a few times in each transaction, and may be read from any thread.
+They are plain numbers that last as long as the `Coordinator`, across reopenings. Consumers such as
+`coordinator.metrics` poll them. They are updated on the coordinator's event loop, a few times per
+transaction, and may be read from any thread.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from syncpoint.coordinator.members.base import Tally
 from syncpoint.coordinator.model import EndingKind, Outcome, Phase
 
 BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""In seconds: how many took at most so long is known, and how many longer than the last."""
+"""The inclusive upper bounds of the histogram buckets, in seconds. A last bucket takes the rest."""
 
 
 class Times:
-    """How often something was done, and how long it took."""
+    """A histogram of durations, with their sum in `seconds`."""
 
     __slots__ = ("counts", "seconds")
 
@@ -43,40 +43,40 @@ class Times:
 
 
 class Measures:
-    """Counters only grow. `clock` tells seconds from any beginning."""
+    """The statistics of one coordinator. Counters only grow. `clock` is monotonic, in seconds."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self.clock = clock
         self.phases: defaultdict[Phase, Times] = defaultdict(Times)
-        """How long transactions that this process drives stayed in each phase that they left."""
+        """The time that transactions driven here spent in each completed phase."""
         self.ended: Counter[Outcome] = Counter()
-        """Transactions that were begun here, by their outcome as far as this process knows it."""
+        """The transactions started here, by their outcome as known to this process."""
         self.took = Times()
-        """How long those took from their beginning until every branch had ended."""
+        """The time from the start of those transactions until every branch had finished."""
         self.recovered: Counter[Outcome] = Counter()
-        """Those that a sweep of this process has ended."""
+        """The transactions finished by this process's recovery, by outcome."""
         self.heuristics: Counter[tuple[str, EndingKind]] = Counter()
-        """Branches that ended against the decision, or may have, by participant."""
+        """The branches with a heuristic outcome, by participant and kind."""
         self.quarantined = 0
         self.actions: Counter[str] = Counter()
-        """Long running actions whose participants this process has told the end, by that."""
+        """The long running actions (LRAs) that this process has finished, by final status."""
         self.actions_ending = 0
-        """Those whose participants it calls now."""
-        self.log = {work: Times() for work in LOG_WORK}
-        """How long the log took to answer, by what it was asked."""
+        """The LRAs whose participants this process is calling now."""
+        self.log = {operation: Times() for operation in LOG_WORK}
+        """The latency of decision log requests, by operation."""
         self.log_failures = dict.fromkeys(LOG_WORK, 0)
         self.sweeps = Times()
-        """Rounds of the sweep that came to their end."""
+        """The durations of completed recovery sweeps."""
         self.sweep_failures = 0
 
     def passed(self, phase: Phase, since: float) -> float:
-        """A transaction has left a phase that it entered at `since`; returns the present time."""
+        """Record that a transaction left a phase entered at `since`. Return the current time."""
         now = self.clock()
         self.phases[phase].add(now - since)
         return now
 
     def tally(self) -> Tally:
-        """What the other members are told of it."""
+        """Return the counters to publish in heartbeats."""
         return Tally(
             self.ended[Outcome.COMMITTED],
             self.ended[Outcome.ABORTED],
@@ -85,17 +85,17 @@ class Measures:
             self.recovered.total(),
         )
 
-    def time(self, work: str, answer: Awaitable[Any]) -> asyncio.Future[Any]:
-        """Time an answer of the log: the `watch` of `coordinator.log.timing`."""
-        timed = asyncio.ensure_future(answer)
-        timed.add_done_callback(partial(self._answered, work, self.clock()))
+    def time(self, operation: str, request: Awaitable[Any]) -> asyncio.Future[Any]:
+        """Measure a decision log request. Installed as the log's timing hook."""
+        timed = asyncio.ensure_future(request)
+        timed.add_done_callback(partial(self._answered, operation, self.clock()))
         return timed
 
-    def _answered(self, work: str, began: float, answer: asyncio.Future[Any]) -> None:
-        if answer.cancelled():
+    def _answered(self, operation: str, started: float, request: asyncio.Future[Any]) -> None:
+        if request.cancelled():
             return
-        error = answer.exception()
+        error = request.exception()
         if error is None:
-            self.log[work].add(self.clock() - began)
+            self.log[operation].add(self.clock() - started)
         elif isinstance(error, LogUnavailable):
-            self.log_failures[work] += 1
+            self.log_failures[operation] += 1

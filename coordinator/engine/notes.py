@@ -1,4 +1,4 @@
-"""What participants note in the decision log, and what they may know of members and branches."""
+"""Participants' access to shared metadata, membership and branch status in the decision log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from syncpoint.coordinator.model import ABORT, BranchId, MemberId, Verdict, Xid
 
 
 class LogNotes:
-    """The port `Notes` over an open log and its members."""
+    """The implementation of `SharedMetadata` over an open decision log and its membership."""
 
     def __init__(self, log: Log, members: Members) -> None:
         self._log = log
@@ -23,17 +23,19 @@ class LogNotes:
         return self._log.exchange(name, note, expected)
 
     async def living(self) -> Collection[MemberId] | None:
-        found = await self._members.alive(promptly=True)
-        return found.keys() if all(beat.reads_notes for beat in found.values()) else None
+        members = await self._members.alive(promptly=True)
+        return (
+            members.keys() if all(heartbeat.reads_notes for heartbeat in members.values()) else None
+        )
 
     async def has_ended(self, xid: Xid, *, abort: bool) -> bool:
         if abort:
-            answer = await self._log.propose(Proposal(xid.transaction, ABORT))
-            return not isinstance(answer, Stands) or _has_ended(answer.record, xid.branch)
-        found = await self._log.read(xid.transaction)
-        if found.record is None:
-            return xid.transaction < found.horizon
-        return _has_ended(found.record, xid.branch)
+            result = await self._log.propose(Proposal(xid.transaction, ABORT))
+            return not isinstance(result, Stands) or _has_ended(result.record, xid.branch)
+        reading = await self._log.read(xid.transaction)
+        if reading.record is None:
+            return xid.transaction < reading.horizon
+        return _has_ended(reading.record, xid.branch)
 
 
 def _has_ended(record: Record, branch: BranchId) -> bool:
@@ -41,4 +43,6 @@ def _has_ended(record: Record, branch: BranchId) -> bool:
         return True
     if record.unresolved:
         return False
-    return branch in record.ended or branch not in {each.id for each in record.decision.branches}
+    return branch in record.ended or branch not in {
+        decided.id for decided in record.decision.branches
+    }

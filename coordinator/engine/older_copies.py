@@ -1,8 +1,8 @@
-"""Notices a resource that was replaced by an older copy of itself, and tells what it has lost.
+"""Detect a resource that was restored from an older copy, and report the commits that it lost.
 
-What the resource promised is kept in the log for it, and compared in the housekeeping of the sweep.
-What was committed there since the copy was made is gone, while the other participants have it: as
-far as the log still knows those transactions, each is shown to a person.
+The log stores each resource's history, and recovery's housekeeping compares it with the resource.
+Commits made after the copy are missing there but present in the other participants. Each one that
+the log still has a record of becomes an incident for the operator.
 """
 
 from __future__ import annotations
@@ -28,29 +28,32 @@ EVIDENCE = (
 
 
 async def look_for_older_copies(engine: Engine, names: Iterable[str]) -> list[Incident]:
-    """Compare what these participants have promised with what they say now.
+    """Compare the named participants with their stored history.
 
-    Returns the unacknowledged promotions. Raises `LogUnavailable`; what was found is then found
-    again.
+    Returns:
+        The unacknowledged promotions.
+
+    Raises:
+        LogUnavailable: The log did not respond. The next call detects the same restores again.
     """
-    remembering: dict[str, Remembering] = {}
+    detectors: dict[str, Remembering] = {}
     for name in names:
         participant: object = engine.participants.get(name)
         if isinstance(participant, Remembering):
-            remembering[name] = participant
-    # Of the logs, only one in PostgreSQL has promotions of its own.
-    if not remembering and not isinstance(engine.log, CarriedLog):
+            detectors[name] = participant
+    # Only a log in PostgreSQL has promotions of its own.
+    if not detectors and not isinstance(engine.log, CarriedLog):
         return []
-    known = dict(await engine.log.remembered())
-    for name, each in remembering.items():
-        past, is_behind = each.recall(known.get(name, ""))
+    metadata = dict(await engine.log.remembered())
+    for name, detector in detectors.items():
+        history, is_behind = detector.recall(metadata.get(name, ""))
         if is_behind:
-            await _tell(engine, name, each)
-        if past != known.get(name, ""):
-            await engine.log.remember(name, past)
-        if isinstance(each, Promotable):
-            await check_timeline(engine, name, each, known)
-    return pending_promotions(known)
+            await _tell(engine, name, detector)
+        if history != metadata.get(name, ""):
+            await engine.log.remember(name, history)
+        if isinstance(detector, Promotable):
+            await check_timeline(engine, name, detector, metadata)
+    return pending_promotions(metadata)
 
 
 async def _tell(engine: Engine, name: str, participant: Remembering) -> None:
@@ -58,7 +61,7 @@ async def _tell(engine: Engine, name: str, participant: Remembering) -> None:
     async for record in every_record(engine.log, unfinished_only=False):
         if isinstance(record, Unreadable):
             continue
-        # What has not ended yet is looked into by who ends it.
+        # An unfinished branch is checked by the process that finishes it.
         for branch in record.decision.branches:
             if branch.id not in record.ended or branch.participant != name:
                 continue

@@ -1,7 +1,7 @@
-"""Opens the participants of a coordinator side by side, and goes on with those that are away.
+"""Open a coordinator's participants concurrently, and keep retrying unreachable ones.
 
-Each is checked to be a resource of its own, and registered in the log, so that the horizon waits
-for it.
+Each participant is checked to be a distinct resource and is registered in the log, so that the
+horizon waits for it.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ NAME_CHARACTERS_MAX = 100
 _SIGNS_OF_SECRETS = ("@", "password")
 
 
-def shown(given: object) -> str:
-    """A wrong argument as an error quotes it, or `***` if it may hold a password, as a url does."""
-    text = repr(given)
-    return "***" if any(sign in text for sign in _SIGNS_OF_SECRETS) else f"{text:.120}"
+def shown(value: object) -> str:
+    """Return a short repr for an error message, or `***` if it may contain a password."""
+    text = repr(value)
+    return "***" if any(marker in text for marker in _SIGNS_OF_SECRETS) else f"{text:.120}"
 
 
 def check_name(name: str) -> str:
-    """The name, or `ConfigurationError` saying what a participant's name may be."""
+    """Return `name` if it is a valid participant name, or raise `ConfigurationError`."""
     if isinstance(name, str) and ("://" in name or "password=" in name):
         raise ConfigurationError(
             "a participant takes first the name, then the url, as PostgreSQL('accounts', url): "
@@ -48,7 +48,7 @@ def check_name(name: str) -> str:
 
 
 def by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
-    """The participants of a coordinator; raises `ConfigurationError` for what cannot be one."""
+    """Map names to participants. Raises `ConfigurationError` for invalid or duplicate ones."""
     if not isinstance(participants, Iterable):
         raise ConfigurationError(f"participants is {shown(participants)}: give a list, [...]")
     named: dict[str, Participant] = {}
@@ -71,9 +71,9 @@ def by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
 async def refuse_one_resource(
     participant: Participant, others: Iterable[Participant], identity: str
 ) -> None:
-    """Raise `ConfigurationError` if one of the others, of the same identity, is the same resource.
+    """Raise `ConfigurationError` if `participant` is the same resource as one of `others`.
 
-    All of them are open.
+    All of them must be open and have the same `identity`.
     """
     for other in others:
         if not (isinstance(participant, Copied) and await participant.is_apart_from(other)):
@@ -84,11 +84,11 @@ async def refuse_one_resource(
 
 
 class Joining:
-    """The participants of one open coordinator, for as long as it is open."""
+    """Opens, registers and closes the participants for one opening of a coordinator."""
 
     def __init__(self, participants: Sequence[Participant], binding: Binding, log: Log) -> None:
         self.unreachable: dict[str, str] = {}
-        """Those that were left out, by name, and why."""
+        """The participants that could not be opened, as a map from name to reason."""
         self._participants = participants
         self._binding = binding
         self._log = log
@@ -98,35 +98,42 @@ class Joining:
     async def open(
         self, *, tolerate_unreachable: bool, seconds: float | None = None
     ) -> dict[str, Participant]:
-        """Open all of them; returns those that take part, by name.
+        """Open all participants, and return those that opened, by name.
 
-        Raises `ConfigurationError` for one that cannot be opened, unless it is to be left out, and
-        for two that are one resource. `close` releases what is open then. With `seconds` one that
-        takes longer counts as such.
+        A participant that takes longer than `seconds` counts as unreachable. After an error, call
+        `close` to release those that did open.
+
+        Raises:
+            ConfigurationError: Two participants are the same resource, or one cannot be opened and
+                `tolerate_unreachable` is False.
         """
-        tried = (self._connect(participant, seconds) for participant in self._participants)
-        answers = await asyncio.gather(*tried, return_exceptions=True)
-        joined = {}
-        for participant, answer in zip(self._participants, answers, strict=True):
+        attempts = (self._connect(participant, seconds) for participant in self._participants)
+        results = await asyncio.gather(*attempts, return_exceptions=True)
+        opened = {}
+        for participant, result in zip(self._participants, results, strict=True):
             name = participant.name
-            if isinstance(answer, ConfigurationError) and tolerate_unreachable:
-                self.unreachable[name] = why = str(answer)
+            if isinstance(result, ConfigurationError) and tolerate_unreachable:
+                self.unreachable[name] = reason = str(result)
                 message = "%s cannot be opened and is left out: %s"
-                log_event(logger, logging.INFO, "left-out", message, name, why, participant=name)
-            elif isinstance(answer, BaseException):
-                raise answer
+                log_event(logger, logging.INFO, "left-out", message, name, reason, participant=name)
+            elif isinstance(result, BaseException):
+                raise result
             else:
-                await self._register(participant, answer)
-                joined[name] = participant
-        return joined
+                await self._register(participant, result)
+                opened[name] = participant
+        return opened
 
-    async def open_the_others(self, joined: Callable[[Participant], None]) -> None:
-        """Try again with those that were left out until each is open, and tell of it then."""
-        left_out = [each for each in self._participants if each.name in self.unreachable]
-        await asyncio.gather(*(self._open_late(each, joined) for each in left_out))
+    async def open_the_others(self, on_opened: Callable[[Participant], None]) -> None:
+        """Retry the unreachable participants until all are open, calling `on_opened` for each."""
+        skipped = [
+            participant
+            for participant in self._participants
+            if participant.name in self.unreachable
+        ]
+        await asyncio.gather(*(self._open_late(participant, on_opened) for participant in skipped))
 
     async def _open_late(
-        self, participant: Participant, joined: Callable[[Participant], None]
+        self, participant: Participant, on_opened: Callable[[Participant], None]
     ) -> None:
         name = participant.name
         while name in self.unreachable:
@@ -143,8 +150,8 @@ class Joining:
                 self.unreachable[name] = str(error) or type(error).__name__
             else:
                 del self.unreachable[name]
-                joined(participant)
-                message = "%s is open now and takes part"
+                on_opened(participant)
+                message = "%s is now open and available to transactions"
                 log_event(logger, logging.INFO, "joined", message, name, participant=name)
 
     async def _connect(self, participant: Participant, seconds: float | None = None) -> str:
@@ -163,7 +170,7 @@ class Joining:
         others.append(participant)
 
     async def close(self) -> None:
-        """Close what is open, the last one first. One that fails is logged."""
+        """Close the open participants in reverse order. Failures are logged."""
         while self._open:
             participant = self._open.pop()
             try:

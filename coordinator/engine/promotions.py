@@ -33,18 +33,18 @@ async def check_timeline(
     """
     key, timeline = timeline_key(name), participant.timeline()
     stored = metadata.get(key)
-    former = decode_timeline(stored).number
+    previous = decode_timeline(stored).number
     # A lower timeline is another process's newer knowledge, or an older copy.
-    if timeline <= former:
+    if timeline <= previous:
         return
     promotion = None
-    if former:
+    if previous:
         committed = await _committed_branches(engine, name)
         try:
             lost = await participant.find_lost(committed)
         except TransactionError:
             return  # the sweep reports an unreachable participant, and tries again
-        change = f"{name} was promoted from timeline {former} to {timeline}, or restored"
+        change = f"{name} was promoted from timeline {previous} to {timeline}, or restored"
         evidence = f"it was committed here, and is missing: {change}"
         for branch in lost[:INCIDENTS_MAX]:
             kind = EndingKind.HEURISTIC_HAZARD

@@ -1,9 +1,9 @@
-"""The sweep: finds what crashes and lost answers left behind, and drives it to its end.
+"""Recovery: find the transactions left by crashes and lost responses, and finish them.
 
-One `round` observes and acts once, by the pure rules of `coordinator.engine.sweep`; `run` repeats
-it for as long as the coordinator is open, and `syncpoint recover` until nothing is left. Any
-process that has the participant may sweep it, at the same time as others: whoever drives a
-transaction proposes abort and obeys what stands.
+One sweep observes and acts once, following the pure rules in `recovery_rules`. `run` repeats sweeps
+while the coordinator is open, and `syncpoint recover` repeats them until nothing is left. Any
+process that has a participant may sweep it, concurrently with others, because every process
+proposes abort and then follows the recorded decision.
 """
 
 from __future__ import annotations
@@ -48,52 +48,54 @@ from syncpoint.coordinator.runtime.logs import log_branch, log_event, log_transa
 logger = logging.getLogger("syncpoint.recovery")
 
 DRIVEN_AT_ONCE = 64
-"""Their decisions share writes of the log; participants bound their connections themselves."""
+"""Their decisions share log writes. Participants limit their own connections."""
 DRIVING_SECONDS = 3.0
-"""So long a round for ever waits for one transaction, which then goes on behind it: a database that
-hangs must not hold up what has nothing to do with it."""
+"""How long a periodic sweep waits for one transaction before leaving it to the background, so that
+a hung database does not delay unrelated transactions.
+"""
 HOUSEKEEPING_SECONDS = 5.0
 FORGOTTEN_PAGES_MOST = 20
-"""How much is forgotten at a time: 4,000 transactions a second, in one process."""
+"""The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
 
 Progress = Callable[[int, int], None]
 
 
 class Round(msgspec.Struct):
-    """What one round of the sweep saw and did; counts are of transactions unless it is said."""
+    """What one recovery sweep found and did. Counts are of transactions, except `quarantined`."""
 
     committed: int = 0
     aborted: int = 0
     in_doubt: set[TransactionId] = msgspec.field(default_factory=set)
-    """Seen, not yet ended: live, or to be tried again in the next round."""
+    """The unfinished transactions: still running, or to be retried by the next sweep."""
     places: dict[str, set[TransactionId]] = msgspec.field(default_factory=dict)
-    """The same by participant; of one that cannot be reached, what the log knows."""
+    """The same transactions by participant. For an unreachable one, according to the log."""
     cases: list[Case] = msgspec.field(default_factory=list)
-    """What this round drove, or with `dry_run` would have driven, oldest first."""
+    """The transactions that this sweep drove, or with `dry_run` would have, oldest first."""
     quarantined: int = 0
     incidents: list[Incident] = msgspec.field(default_factory=list)
-    """The branches that need a person, from this round and before, oldest first."""
+    """The branches that need operator attention, from this and earlier sweeps, oldest first."""
     unreachable: dict[str, str] = msgspec.field(default_factory=dict)
-    """Participants that could not list their branches, and why."""
+    """The participants that could not list their branches, with the reasons."""
     unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
-    """Records that cannot be decoded; each parks its own transaction only."""
+    """The records that cannot be decoded. Each blocks only its own transaction."""
     tries: Mapping[TransactionId, Tries] = msgspec.field(default_factory=dict)
-    """What rounds tried in vain so far, of what is not ended yet."""
+    """The failed attempts so far to finish each unfinished transaction."""
     ended: float = 0.0
-    """When it came to its end, in seconds of `Measures.clock`."""
+    """When the sweep finished, in seconds of `CoordinatorStats.clock`."""
     promotions: list[Incident] = msgspec.field(default_factory=list)
     """Unacknowledged promotions, as of the last housekeeping."""
 
     @property
     def clean(self) -> bool:
-        """Nothing is in doubt, and every participant has said so."""
+        """True if nothing is in doubt or unreadable, and every participant responded."""
         return not (self.in_doubt or self.unreachable or self.unreadable)
 
 
 class Recovery:
     """Sweeps the participants of one open coordinator.
 
-    `unreachable` are those that could not be opened, and why; every round reports them.
+    `unreachable` maps the participants that could not be opened to the reasons. Every sweep reports
+    them.
     """
 
     def __init__(self, engine: Engine, unreachable: Mapping[str, str]) -> None:
@@ -103,20 +105,20 @@ class Recovery:
         self._kept_house = float("-inf")
         self._alive: set[MemberId] = set()
         self.latest: Round | None = None
-        """What the last round saw that came to its end."""
+        """The result of the last completed sweep."""
         self._story = SweepStory()
         self._promotions: list[Incident] = []
 
     async def run(self) -> None:
-        """Sweep for ever; at once when a member dies.
+        """Sweep periodically, and immediately when a member dies, until cancelled.
 
-        A round that fails is logged, and the next one tries again.
+        A failed sweep is logged, and the next one retries.
         """
         self._engine.sweeps = True
         shares = Shares(self._engine.member)
         while True:
-            for name, why in self.unreachable.items():
-                self._story.complain(name, why, participant=name)
+            for name, reason in self.unreachable.items():
+                self._story.complain(name, reason, participant=name)
             try:
                 await self.round(seconds=DRIVING_SECONDS, shares=shares)
                 self._story.settled("the log")
@@ -136,21 +138,26 @@ class Recovery:
         seconds: float | None = None,
         shares: Shares | None = None,
     ) -> Round:
-        """Observe and act once; with `dry_run` only observe, with `shares` leave others theirs.
+        """Run one sweep.
 
-        `progress` is told how many of how many cases are done. `seconds` is how long to wait for
-        each, by default for the longest deadline. Raises `LogUnavailable` when the log does not
-        answer; then nothing was presumed.
+        Args:
+            progress: Called with the number of processed transactions and the total.
+            dry_run: Only observe, and change nothing.
+            seconds: How long to wait for each transaction. Default: `timeout_max`.
+            shares: If given, leave transactions that are assigned to other members to them.
+
+        Raises:
+            LogUnavailable: The log did not respond. No outcome was presumed.
         """
-        measures = self._engine.measures
-        began = measures.clock()
+        stats = self._engine.measures
+        started = stats.clock()
         try:
             report = await self._round(progress, dry_run, seconds, shares)
         except Exception:
-            measures.sweep_failures += 1
+            stats.sweep_failures += 1
             raise
-        report.ended = measures.clock()
-        measures.sweeps.add(report.ended - began)
+        report.ended = stats.clock()
+        stats.sweeps.add(report.ended - started)
         self.latest = report
         return report
 
@@ -162,33 +169,33 @@ class Recovery:
         shares: Shares | None,
     ) -> Round:
         engine, report = self._engine, Round(unreachable=dict(self.unreachable))
-        await engine.write_marks()  # else our own finished transactions look unfinished
-        # Members cost the more the more there are, and most rounds find nothing to judge by them.
+        await engine.write_marks()  # or our own finished transactions look unfinished
+        # Reading the members gets costlier with cluster size, and most sweeps do not need them.
         clock = asyncio.get_running_loop().time
-        keeps_house = not dry_run and clock() - self._kept_house >= HOUSEKEEPING_SECONDS
-        await (engine.alive() if keeps_house else engine.living())
-        before, promotions = engine.known, self._promotions
+        is_housekeeping_due = not dry_run and clock() - self._kept_house >= HOUSEKEEPING_SECONDS
+        await (engine.alive() if is_housekeeping_due else engine.living())
+        members_before, promotions = engine.known, self._promotions
         report.incidents = list(await engine.log.incidents())
         quarantined = {incident.gid for incident in report.incidents}
-        began_ms = smallest_clock_ms(before, now_ms())
+        started_ms = smallest_clock_ms(members_before, now_ms())
         scans = await self._scan_participants(report)
-        # What waits for a person is neither driven again nor does it hold up forgetting.
-        found = {
+        # Quarantined branches are not retried, and do not delay purging.
+        prepared = {
             name: [branch for branch in branches if str(branch.xid) not in quarantined]
             for name, branches in scans.items()
         }
-        seen = [branch for branches in found.values() for branch in branches]
+        seen = [branch for branches in prepared.values() for branch in branches]
         records = await self._read_records(seen, report)
-        in_sight = {branch.xid.transaction for branch in seen}
+        prepared_ids = {branch.xid.transaction for branch in seen}
         parked = {
             transaction
             for transaction, record in records.items()
-            # A branch that the record does not name has still to be rolled back.
-            if transaction not in in_sight and _is_parked(record, quarantined)
+            # A prepared branch that is missing from the record must still be rolled back.
+            if transaction not in prepared_ids and _is_parked(record, quarantined)
         }
-        # Once more: who has joined meanwhile is no dead member.
+        # Read the members again, so that one that has just joined is not presumed dead.
         alive = await engine.alive() if seen or records else engine.known
-        engine.members_seen, self._alive = max(len(alive), 1), {*before, *alive}
+        engine.members_seen, self._alive = max(len(alive), 1), {*members_before, *alive}
         cases = self._watch.judge(
             now=clock(),
             alive=alive,
@@ -198,7 +205,7 @@ class Recovery:
         )
         if shares is not None:
             cases = shares.first(cases, alive)
-        report.in_doubt = set(in_sight)
+        report.in_doubt = set(prepared_ids)
         report.in_doubt |= {t for t, r in records.items() if not r.finished and t not in parked}
         report.cases = cases
         self._story.sights(seen, records, report.in_doubt - engine.drivers.keys())
@@ -206,14 +213,14 @@ class Recovery:
             self._story.driven(cases, alive)
             await self._drive(cases, report, progress, seconds)
             report.in_doubt |= seen_twice(seen)
-            # The horizon passes what cannot be read: its record stands below it as well.
+            # The horizon may pass an unreadable record, because the record stays stored below it.
             readable = {
-                name: [each for each in branches if each.xid.transaction not in report.unreadable]
-                for name, branches in found.items()
+                name: [b for b in branches if b.xid.transaction not in report.unreadable]
+                for name, branches in prepared.items()
             }
-            if keeps_house:
+            if is_housekeeping_due:
                 self._kept_house = clock()
-                await self._keep_house(before, readable, records, began_ms)
+                await self._keep_house(members_before, readable, records, started_ms)
         # A promotion may have added incidents for the branches that it lost.
         promoted, report.promotions = self._promotions != promotions, self._promotions
         if cases or promoted:
@@ -226,37 +233,37 @@ class Recovery:
     # Observing.
 
     async def _scan_participants(self, report: Round) -> dict[str, list[Branch]]:
-        found, failures = await scan_participants(self._engine)
+        prepared, failures = await scan_participants(self._engine)
         report.unreachable.update(failures)
-        for name, why in failures.items():
-            self._story.complain(name, f"cannot list its branches: {why}", participant=name)
-        for name in found:
+        for name, reason in failures.items():
+            self._story.complain(name, f"cannot list its branches: {reason}", participant=name)
+        for name in prepared:
             self._story.settled(name)
-        return found
+        return prepared
 
     async def _read_records(
         self, seen: Iterable[Branch], report: Round
     ) -> dict[TransactionId, Record]:
-        """The unfinished records, and those that stand under the ids that were seen."""
+        """Read all unfinished records, and the records of the branches in `seen`."""
         log = self._engine.log
         records: dict[TransactionId, Record] = {}
         async for record in every_record(log):
             self._sort(record, records, report)
         known = records.keys() | report.unreadable.keys() | self._engine.drivers.keys()
         others = {branch.xid.transaction for branch in seen} - known
-        for found in await asyncio.gather(*(read_one(log, each) for each in others)):
-            if found is not None:
-                self._sort(found, records, report)
+        for stored in await asyncio.gather(*(read_one(log, transaction) for transaction in others)):
+            if stored is not None:
+                self._sort(stored, records, report)
         return records
 
     def _sort(
-        self, found: Record | Unreadable, records: dict[TransactionId, Record], report: Round
+        self, record: Record | Unreadable, records: dict[TransactionId, Record], report: Round
     ) -> None:
-        if isinstance(found, Unreadable):
-            report.unreadable[found.transaction] = found.why
-            self._story.complain_of(found.transaction, f"its record cannot be read: {found.why}")
+        if isinstance(record, Unreadable):
+            report.unreadable[record.transaction] = record.why
+            self._story.complain_of(record.transaction, f"its record cannot be read: {record.why}")
         else:
-            records[found.transaction] = found
+            records[record.transaction] = record
 
     # Acting.
 
@@ -267,7 +274,7 @@ class Recovery:
         progress: Progress | None,
         seconds: float | None,
     ) -> None:
-        gate = asyncio.Semaphore(DRIVEN_AT_ONCE)
+        semaphore = asyncio.Semaphore(DRIVEN_AT_ONCE)
         done = 0
         participants, timeout = self._engine.participants, self._engine.settings.scan_timeout
         unlisted = {
@@ -275,9 +282,9 @@ class Recovery:
             for name, reason in report.unreachable.items()
         }
 
-        async def one(case: Case) -> None:
+        async def drive_case(case: Case) -> None:
             nonlocal done
-            async with gate:
+            async with semaphore:
                 try:
                     await self._drive_one(case, report, unlisted, seconds)
                 except Exception as error:
@@ -292,7 +299,7 @@ class Recovery:
             return any(branch.participant in unlisted for branch in named)
 
         # Transactions that may wait for a timeout go last.
-        await asyncio.gather(*(one(case) for case in sorted(cases, key=needs_unlisted)))
+        await asyncio.gather(*(drive_case(case) for case in sorted(cases, key=needs_unlisted)))
 
     async def _drive_one(
         self,
@@ -312,19 +319,19 @@ class Recovery:
             report.committed += committed
             report.aborted += not committed
             outcome = driver.core.outcome
-            about = logger, logging.INFO, case.transaction
-            log_transaction(*about, "recovered", "recovered: %s", outcome, outcome=outcome)
+            log_args = logger, logging.INFO, case.transaction
+            log_transaction(*log_args, "recovered", "recovered: %s", outcome, outcome=outcome)
         else:
             self._story.complain_of(case.transaction, f"not ended yet: {_why_left(driver)}")
 
     async def _quarantine(self, case: Case, report: Round) -> None:
-        """The log has forgotten the id: look again, and show what is still there to a person."""
+        """Quarantine the still prepared branches of a transaction that the log has purged."""
         for branch in case.branches:
             participant = self._engine.participants.get(branch.participant)
             if participant is None:
                 continue
-            still = {each.id for each in await _scan(self._engine, participant)}
-            if branch.id not in still:
+            still_prepared = {prepared.id for prepared in await _scan(self._engine, participant)}
+            if branch.id not in still_prepared:
                 continue
             incident = Incident(
                 str(branch.xid),
@@ -335,80 +342,80 @@ class Recovery:
                 now_ms(),
             )
             await self._engine.log.report(incident)
-            about = logger, logging.ERROR, branch.participant, branch.xid
+            log_args = logger, logging.ERROR, branch.participant, branch.xid
             message = "quarantined: prepared in %s, but the log has forgotten it"
-            log_branch(*about, "quarantined", message)
+            log_branch(*log_args, "quarantined", message)
             report.quarantined += 1
             self._engine.measures.quarantined += 1
         report.in_doubt.discard(case.transaction)
 
-    # Forgetting.
+    # Housekeeping.
 
     async def _keep_house(
         self,
         alive: Mapping[MemberId, Beat],
-        found: dict[str, list[Branch]],
+        prepared: dict[str, list[Branch]],
         records: dict[TransactionId, Record],
-        began_ms: int,
+        started_ms: int,
     ) -> None:
         engine, log, settings = self._engine, self._engine.log, self._engine.settings
         retention_ms = int(settings.retention * 1000)
         await engine.refresh_clock()
-        began_ms = min(began_ms, engine.clock.expiry_ms())
-        for name, branches in found.items():
-            clear = clear_mark(
-                began_ms=began_ms,
+        started_ms = min(started_ms, engine.clock.expiry_ms())
+        for name, branches in prepared.items():
+            watermark = clear_mark(
+                began_ms=started_ms,
                 retention_ms=retention_ms,
                 alive=alive,
                 seen=branches,
                 records=records,
             )
-            await log.swept(name, clear, began_ms)
-        self._promotions = await look_for_older_copies(engine, found)
+            await log.swept(name, watermark, started_ms)
+        self._promotions = await look_for_older_copies(engine, prepared)
         newest = max([engine.newest, *records])
         candidate = horizon_candidate(
             retention_ms=retention_ms,
             absence_limit_ms=int(settings.absence_limit * 1000),
-            now_ms=began_ms,
+            now_ms=started_ms,
             alive=await engine.members.alive(),
             newest_seen=newest,
             resources=await log.resources(),
         )
-        before, engine.horizon = engine.horizon, await log.raise_horizon(candidate)
-        if engine.horizon != before:
+        previous, engine.horizon = engine.horizon, await log.raise_horizon(candidate)
+        if engine.horizon != previous:
             message = "the horizon has risen to %s"
             fields = {"horizon": engine.horizon}
             log_event(logger, logging.DEBUG, "horizon", message, engine.horizon, **fields)
-        claims_before_ms = began_ms - int(settings.key_retention * 1000)
-        forgotten = 0
-        for _ in range(FORGOTTEN_PAGES_MOST):  # in steps, since others wait for the log meanwhile
+        claims_before_ms = started_ms - int(settings.key_retention * 1000)
+        purged = 0
+        for _ in range(FORGOTTEN_PAGES_MOST):  # in pages, since each one blocks other log users
             count = await log.forget(PAGE, claims_before_ms=claims_before_ms)
-            forgotten += count
+            purged += count
             if count < PAGE:
                 break
-        if forgotten:
+        if purged:
             message = "%d finished records were forgotten"
-            log_event(logger, logging.DEBUG, "forgotten", message, forgotten, count=forgotten)
+            log_event(logger, logging.DEBUG, "forgotten", message, purged, count=purged)
 
 
 async def scan_participants(engine: Engine) -> tuple[dict[str, list[Branch]], dict[str, str]]:
-    """What each participant of the engine holds of ours, and why the others could not say."""
+    """List each participant's prepared branches. Return them, and the errors, by name."""
     participants = list(engine.participants.values())
     scans = await asyncio.gather(
         *(_scan(engine, participant) for participant in participants), return_exceptions=True
     )
-    found: dict[str, list[Branch]] = {}
+    prepared: dict[str, list[Branch]] = {}
     failures: dict[str, str] = {}
     for participant, scan in zip(participants, scans, strict=True):
         if isinstance(scan, BaseException):
             failures[participant.name] = str(scan) or type(scan).__name__
         else:
-            found[participant.name] = scan
-    return found, failures
+            prepared[participant.name] = scan
+    return prepared, failures
 
 
 async def read_one(log: Log, transaction: TransactionId) -> Record | Unreadable | None:
-    """What stands under an id. Raises `LogUnavailable` when the log does not answer at all."""
+    """Read a transaction's record, if any. Raises `LogUnavailable` if the log does not respond."""
     try:
         return (await log.read(transaction)).record
     except RecordUnreadable as error:
@@ -421,9 +428,9 @@ async def _scan(engine: Engine, participant: Participant) -> list[Branch]:
 
 
 def _is_parked(record: Record, incidents: set[str]) -> bool:
-    """All that is left of it waits for a person."""
-    left = [b for b in record.decision.branches if b.id not in record.ended]
-    return bool(left) and all(str(branch.xid) in incidents for branch in left)
+    """Return True if every unfinished branch of the record is waiting for an operator."""
+    unfinished = [b for b in record.decision.branches if b.id not in record.ended]
+    return bool(unfinished) and all(str(branch.xid) in incidents for branch in unfinished)
 
 
 def _why_left(driver: Driver) -> str:

@@ -1,4 +1,4 @@
-"""What the log says of a transaction, and how somebody who needs an end asks for one."""
+"""Look up or abort a transaction by its id."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ _UNRECORDED = {
 
 
 async def status(engine: Engine, transaction: TransactionId) -> Status:
-    """What stands in the log, or what only this process knows; see `Coordinator.status`."""
+    """Return the status from the log or from local knowledge. See `Coordinator.status`."""
     outcome = engine.unrecorded(transaction)
     return await _recorded(engine.log, transaction) if outcome is None else _UNRECORDED[outcome]
 
 
 async def abort(engine: Engine, transaction: TransactionId) -> Status:
-    """Propose abort and answer what stands; see `Coordinator.abort`."""
+    """Propose abort and return the resulting status. See `Coordinator.abort`."""
     outcome = engine.unrecorded(transaction)
     if outcome is not None:
-        status = _UNRECORDED[outcome]
+        result = _UNRECORDED[outcome]
     elif isinstance(await engine.log.propose(Proposal(transaction, ABORT)), BelowHorizon):
-        status = Status.FORGOTTEN
+        result = Status.FORGOTTEN
     else:
-        status = await _recorded(engine.log, transaction)
+        result = await _recorded(engine.log, transaction)
     message = "abort() was called with its id; the transaction is now: %s"
     log_transaction(
-        logger, logging.INFO, transaction, "abort-asked", message, status, status=status
+        logger, logging.INFO, transaction, "abort-asked", message, result, status=result
     )
-    return status
+    return result
 
 
 async def _recorded(log: Log, transaction: TransactionId) -> Status:
     reading = await log.read(transaction)
     if reading.record is None:
-        below = transaction < reading.horizon
-        return Status.FORGOTTEN if below else Status.UNDECIDED
+        is_purged = transaction < reading.horizon
+        return Status.FORGOTTEN if is_purged else Status.UNDECIDED
     verdict = reading.record.answer or reading.record.decision.verdict
     if verdict is Verdict.DELEGATED:
         return Status.UNDECIDED

@@ -1,14 +1,13 @@
-"""What a sweep acts on and how far the horizon may rise. Pure: values in, values out.
+"""Pure rules for which transactions to recover and how far the horizon may advance.
 
-The sweep is part of the protocol, not a repair tool: a PREPARE that lands after its ROLLBACK leaves
-a branch that only a sweep can find. Everything decided here is about *when somebody should try*;
-what happens to a transaction is decided by the log alone, so a wrong judgement costs work or time
-and never agreement.
+Sweeping is part of the protocol, not a repair tool: a PREPARE that arrives after its ROLLBACK
+leaves a branch that only a sweep can find. These rules decide only *when to attempt* recovery. The
+log alone decides each outcome, so a wrong choice here costs work or time but never atomicity.
 
-A round: observe the members, every resource and the unfinished records; then act on what was seen
-in two rounds, is not driven by this process, and is not live. *Live* means undecided, its member
-alive, and within its deadline by this sweeper's own monotonic clock from its first sight. What a
-dead member left behind is acted on at first sight.
+A sweep observes the members, every resource and the unfinished records. It then acts on each
+transaction that was seen in two sweeps, is not driven by this process, and is not live. *Live*
+means undecided, owned by a live member, and within its deadline, measured on this process's
+monotonic clock from the first observation. A dead member's transactions are recovered immediately.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from syncpoint.coordinator.model import (
 
 
 class Case(msgspec.Struct, frozen=True):
-    """A transaction to drive to its end: the branches seen prepared, and its record if any."""
+    """A transaction to recover, with the branches seen prepared and its record, if any."""
 
     transaction: TransactionId
     branches: tuple[Branch, ...]
@@ -40,19 +39,21 @@ class Case(msgspec.Struct, frozen=True):
 
 
 class _Sighting(msgspec.Struct):
+    """What earlier sweeps have observed of one transaction."""
+
     first_seen: float
     rounds: int
     beats: dict[MemberId, int]
-    """Each member's count when the transaction was first seen, or last published."""
+    """Each member's heartbeat count when the transaction was first seen, or last published."""
     seconds_left: float | None = None
-    """What its member published it had left, if it ever did."""
+    """The remaining time that its owner first published, if it ever did."""
     published: bool = False
 
 
 class Watch:
-    """What one sweeper remembers from round to round.
+    """Tracks unfinished transactions across sweeps, and selects those to recover.
 
-    `timeout_max` is the longest deadline, in seconds, that a transaction of this cluster may have.
+    `timeout_max` is the largest transaction timeout in the cluster, in seconds.
     """
 
     def __init__(self, timeout_max: float) -> None:
@@ -68,42 +69,42 @@ class Watch:
         records: Mapping[TransactionId, Record],
         driven_here: Collection[TransactionId],
     ) -> list[Case]:
-        """One round: the cases to drive now, oldest first.
+        """Record one sweep's observations, and return the cases to recover now, oldest first.
 
-        `now` is this process's monotonic clock in seconds. `records` are those of the unfinished
-        transactions, and those standing under the ids that were seen.
+        `now` is this process's monotonic time in seconds. `records` holds the records of all
+        unfinished transactions and of the branches in `seen`.
         """
         branches: dict[TransactionId, dict[BranchId, Branch]] = {}
-        for branch in seen:  # of `seen_twice` each place has its turn
+        for branch in seen:  # a duplicated branch is resolved at one participant per sweep
             branches.setdefault(branch.xid.transaction, {}).setdefault(branch.id, branch)
         unfinished = {t for t, record in records.items() if not record.finished}
-        open_here = (branches.keys() | unfinished) - set(driven_here)
+        candidates = (branches.keys() | unfinished) - set(driven_here)
         self._sightings = {
-            transaction: self._sight(transaction, now, alive) for transaction in open_here
+            transaction: self._sight(transaction, now, alive) for transaction in candidates
         }
         cases = []
-        for transaction in sorted(open_here):
-            found = tuple(branches.get(transaction, {}).values())
+        for transaction in sorted(candidates):
+            prepared = tuple(branches.get(transaction, {}).values())
             record = records.get(transaction)
-            if self._is_due(transaction, found, record, now, alive):
-                cases.append(Case(transaction, found, record))
+            if self._is_due(transaction, prepared, record, now, alive):
+                cases.append(Case(transaction, prepared, record))
         return cases
 
     def _sight(
         self, transaction: TransactionId, now: float, alive: Mapping[MemberId, Beat]
     ) -> _Sighting:
-        counts = {member: beat.count for member, beat in alive.items()}
-        sighting = self._sightings.get(transaction)
-        if sighting is None:
-            sighting = _Sighting(now, 0, counts)
-        sighting.rounds += 1
+        counts = {member: heartbeat.count for member, heartbeat in alive.items()}
+        observation = self._sightings.get(transaction)
+        if observation is None:
+            observation = _Sighting(now, 0, counts)
+        observation.rounds += 1
         seconds_left = _published_seconds_left(transaction, alive)
-        sighting.published = seconds_left is not None
-        if sighting.published:
-            sighting.beats = counts
-            if sighting.seconds_left is None:
-                sighting.seconds_left = seconds_left
-        return sighting
+        observation.published = seconds_left is not None
+        if observation.published:
+            observation.beats = counts
+            if observation.seconds_left is None:
+                observation.seconds_left = seconds_left
+        return observation
 
     def _is_due(
         self,
@@ -113,11 +114,11 @@ class Watch:
         now: float,
         alive: Mapping[MemberId, Beat],
     ) -> bool:
-        sighting = self._sightings[transaction]
+        observation = self._sightings[transaction]
         owners = owners_of(branches, record)
         if not owners & alive.keys():
             return True
-        if sighting.rounds < 2:
+        if observation.rounds < 2:
             return False
         return record is not None or not self._is_live(transaction, owners, now, alive)
 
@@ -128,33 +129,34 @@ class Watch:
         now: float,
         alive: Mapping[MemberId, Beat],
     ) -> bool:
-        sighting = self._sightings[transaction]
-        limit = self._timeout_max if sighting.seconds_left is None else sighting.seconds_left
-        if now - sighting.first_seen >= limit:
+        observation = self._sightings[transaction]
+        limit = self._timeout_max if observation.seconds_left is None else observation.seconds_left
+        if now - observation.first_seen >= limit:
             return False
-        # A member publishes what it drives once that is older than a second. Three beats that do
-        # not list the transaction, all later than the sight, say that its member has ended it.
-        beats = [
-            alive[owner].count - sighting.beats.get(owner, 0) for owner in owners & alive.keys()
+        # A member publishes each transaction that is older than a second. Three heartbeats after
+        # the observation that do not list it mean that its owner no longer drives it.
+        heartbeats_since = [
+            alive[owner].count - observation.beats.get(owner, 0) for owner in owners & alive.keys()
         ]
-        return sighting.published or min(beats) < 3
+        return observation.published or min(heartbeats_since) < 3
 
 
 def owners_of(branches: tuple[Branch, ...], record: Record | None) -> set[MemberId]:
-    """Who prepared the branches that were seen, or, where none was, those that the record names."""
+    """Return the members that prepared `branches` or, if there are none, the record's branches."""
     named = () if record is None else record.decision.named
     return {branch.xid.member for branch in branches or named}
 
 
 TAKEN_OVER_AFTER_ROUNDS = 3
-"""So many rounds the others leave to who has the first turn, before they take its share too."""
+"""The number of sweeps after which any member recovers a case assigned to another."""
 
 
 class Shares:
-    """Divides what dead members left among the living, so that not all of them do all of it.
+    """Divides the transactions of dead members among the live ones, to avoid duplicate work.
 
-    Everybody works out the same heir of a transaction without asking. The heir drives it at once;
-    the others do if they still find it some rounds later, since nobody can know that it will.
+    Every member computes the same recoverer for a transaction without communicating. That member
+    recovers it immediately. Since it may fail to, the others do so if they still see it a few
+    sweeps later.
     """
 
     def __init__(self, member: MemberId) -> None:
@@ -162,7 +164,7 @@ class Shares:
         self._rounds: dict[TransactionId, int] = {}
 
     def first(self, cases: Iterable[Case], alive: Mapping[MemberId, Beat]) -> list[Case]:
-        """One round: those of the cases that this member has to drive now, in the same order."""
+        """Count one sweep, and return the cases that this member must recover now, in order."""
         cases = tuple(cases)
         self._rounds = {
             case.transaction: self._rounds.get(case.transaction, 0) + 1
@@ -179,38 +181,43 @@ class Shares:
 
 
 def heir_of(case: Case, alive: Mapping[MemberId, Beat], member: MemberId) -> MemberId:
-    """Who of the living drives first what a dead member left, as `member` sees it.
+    """Return the live member that recovers a dead member's transaction first.
 
-    Those come into question that sweep a participant of the case, and `member`, which has seen it.
-    When one of them dies too, only its share moves (rendezvous hashing).
+    The candidates are the members that sweep one of its participants, plus `member`, which has seen
+    it. If a candidate dies too, only its own share is reassigned (rendezvous hashing).
     """
     named = () if case.record is None else case.record.decision.named
     participants = {branch.participant for branch in case.branches or named}
-    able = {each for each, beat in alive.items() if not participants.isdisjoint(beat.sweeps)}
+    eligible = {
+        candidate
+        for candidate, heartbeat in alive.items()
+        if not participants.isdisjoint(heartbeat.sweeps)
+    }
     return max(
-        able | {member}, key=lambda each: sha256(f"{case.transaction}{each}".encode()).digest()
+        eligible | {member},
+        key=lambda candidate: sha256(f"{case.transaction}{candidate}".encode()).digest(),
     )
 
 
 def _published_seconds_left(
     transaction: TransactionId, alive: Mapping[MemberId, Beat]
 ) -> float | None:
-    for beat in alive.values():
-        for in_flight in beat.in_flight:
+    for heartbeat in alive.values():
+        for in_flight in heartbeat.in_flight:
             if in_flight.transaction == transaction:
                 return in_flight.seconds_left
     return None
 
 
 def seen_twice(seen: Iterable[Branch]) -> set[TransactionId]:
-    """Those of which one branch is prepared in two places, since a database was copied with it."""
+    """Return the transactions with a branch prepared twice, because a database was cloned."""
     known: set[BranchId] = set()
-    found = set()
+    duplicated = set()
     for branch in seen:
         if branch.id in known:
-            found.add(branch.xid.transaction)
+            duplicated.add(branch.xid.transaction)
         known.add(branch.id)
-    return found
+    return duplicated
 
 
 def places_of(
@@ -218,29 +225,29 @@ def places_of(
     seen: Iterable[Branch],
     records: Mapping[TransactionId, Record],
 ) -> dict[str, set[TransactionId]]:
-    """Where each of these is open, by participant: seen there, or recorded and not ended yet."""
-    places: dict[str, set[TransactionId]] = {}
-    left = [
+    """Group in-doubt transactions by the participants where they are prepared or unfinished."""
+    by_participant: dict[str, set[TransactionId]] = {}
+    unfinished = [
         branch
         for transaction, record in records.items()
         if transaction in in_doubt and not record.finished
         for branch in record.decision.named
         if branch.id not in record.ended
     ]
-    for branch in (*seen, *left):
+    for branch in (*seen, *unfinished):
         if branch.xid.transaction in in_doubt:
-            places.setdefault(branch.participant, set()).add(branch.xid.transaction)
-    return places
+            by_participant.setdefault(branch.participant, set()).add(branch.xid.transaction)
+    return by_participant
 
 
 def smallest_clock_ms(alive: Mapping[MemberId, Beat], now_ms: int) -> int:
-    """The smallest clock of the living members and of this process, which may not have joined.
+    """Return the earliest clock among the live members and this process, which may not be one.
 
-    A sweep tells all its times by it. Told by its own clock, a scan would count as clear what a
-    member whose clock is behind has still to begin, and one sweeper whose clock is ahead would
-    make the scans of all others look old.
+    A sweep uses this time throughout. With its own clock, it could declare a range of ids clear
+    that a member with a slow clock has yet to use, and a sweeper with a fast clock would make all
+    other scans look old.
     """
-    return min([now_ms, *(beat.clock_ms for beat in alive.values())])
+    return min([now_ms, *(heartbeat.clock_ms for heartbeat in alive.values())])
 
 
 def clear_mark(
@@ -251,27 +258,29 @@ def clear_mark(
     seen: Iterable[Branch],
     records: Mapping[TransactionId, Record],
 ) -> TransactionId:
-    """Up to which id a completed scan of one resource saw nothing that still needs a decision.
+    """Return the id below which a complete scan of one resource found nothing needing a decision.
 
-    `began_ms` is the `smallest_clock_ms` of before the scan. What is younger than the retention
-    may prepare after the scan, even where it is drawn by who joins later with a clock that is so
-    far behind, and so may what a member drove before it: a resource that then goes away must not
-    count as clear of them. Named branches of unfinished commits do not count: their records stay,
-    each by itself, so one dead database never holds up forgetting. Those of a delegation count
-    until a commit is its answer: after an abort nothing keeps the record.
+    `started_ms` is the `smallest_clock_ms` from before the scan. A transaction younger than the
+    retention may still prepare after the scan, even on a member that joins later with a clock that
+    far behind. So may one that was in flight before the scan. The watermark stays below both, in
+    case the resource then becomes unreachable.
+
+    Branches of unfinished commits do not lower the watermark: their records are retained
+    individually, so one dead database never blocks purging. Branches of a delegated decision lower
+    it until the verdict is commit, because nothing retains the record after an abort.
     """
-    clear = min([id_floor(began_ms - retention_ms), *_undecided(alive)])
+    watermark = min([id_floor(began_ms - retention_ms), *_undecided(alive)])
     for branch in seen:
         if not _is_kept_for(branch, records.get(branch.xid.transaction)):
-            clear = min(clear, branch.xid.transaction)
-    return clear
+            watermark = min(watermark, branch.xid.transaction)
+    return watermark
 
 
 def _is_kept_for(branch: Branch, record: Record | None) -> bool:
-    """Whether the record stays until this branch has ended, whatever the horizon."""
+    """Return True if the record is retained, regardless of the horizon, until the branch ends."""
     if record is None or Verdict.COMMIT not in (record.decision.verdict, record.answer):
         return False
-    named = {each.id for each in record.decision.branches}
+    named = {decided.id for decided in record.decision.branches}
     return branch.id in named.difference(record.ended)
 
 
@@ -284,12 +293,12 @@ def horizon_candidate(
     newest_seen: TransactionId,
     resources: Iterable[Resource],
 ) -> TransactionId:
-    """How far the horizon may rise now; the log refuses to lower it.
+    """Return the id to which the horizon may advance now. The log never lowers it.
 
-    It stays the retention behind the smallest clock of the live members, below the newest id seen,
-    below what is known to be in flight and undecided, and below what each resource's last sweep saw
-    clear. A resource that was swept longer ago than `absence_limit_ms` is waited for no more, nor
-    is one whose last sweep lies so far ahead: its sweeper's clock was wrong.
+    The result is at least the retention behind the earliest live clock. It is also no higher than
+    the newest id seen, any undecided in-flight transaction, and each resource's low watermark. A
+    resource is ignored if its last sweep is more than `absence_limit_ms` in the past, or equally
+    far in the future, which means that its sweeper's clock was wrong.
     """
     smallest_ms = smallest_clock_ms(alive, now_ms)
     bounds = [id_floor(smallest_ms - retention_ms), newest_seen]
@@ -303,10 +312,10 @@ def horizon_candidate(
 
 
 def _undecided(alive: Mapping[MemberId, Beat]) -> list[TransactionId]:
-    """What living members drive and may still decide; a commit's record stays by itself."""
+    """Return the in-flight transactions except committing ones, whose records are retained."""
     return [
-        flight.transaction
-        for beat in alive.values()
-        for flight in beat.in_flight
-        if flight.phase != Phase.COMMITTING
+        entry.transaction
+        for heartbeat in alive.values()
+        for entry in heartbeat.in_flight
+        if entry.phase != Phase.COMMITTING
     ]

@@ -1,6 +1,6 @@
-"""What is logged of the sweep: each thing once, although the rounds come again and again.
+"""`logging` output for recovery, deduplicated across sweeps.
 
-`docs/logs.md` lists the records and their fields.
+`docs/logs.md` lists the events and their fields.
 """
 
 from __future__ import annotations
@@ -21,43 +21,47 @@ logger = logging.getLogger("syncpoint.recovery")
 
 
 class Tries(msgspec.Struct):
-    """How often rounds of this process tried in vain to end it, and why the last time."""
+    """How often this process failed to finish a transaction, and the latest reason."""
 
     count: int = 0
     why: str = ""
 
 
 class SweepStory:
-    """Remembers what it has said."""
+    """Logs recovery events, and suppresses those that it has already logged."""
 
     def __init__(self) -> None:
         self.tries: dict[TransactionId, Tries] = {}
-        """Of those that have not ended yet."""
+        """The failed attempts for each transaction that is still unfinished."""
         self._complained: dict[str, str] = {}
         self._sighted: Set[TransactionId] = set()
 
-    def complain(self, about: str, why: str, **fields: Any) -> None:
+    def complain(self, subject: str, reason: str, **fields: Any) -> None:
         """Warn once for each new reason, so that a long outage does not fill the disk."""
-        if self._complained.get(about) != why:
-            self._complained[about] = why
-            _warn(about, why, **fields)
+        if self._complained.get(subject) != reason:
+            self._complained[subject] = reason
+            _warn(subject, reason, **fields)
 
-    def settled(self, about: str) -> None:
-        """There is nothing to complain of any more; the next time is a new one."""
-        self._complained.pop(about, None)
+    def settled(self, subject: str) -> None:
+        """Note that a problem is resolved, so that its next occurrence is logged again."""
+        self._complained.pop(subject, None)
 
-    def complain_of(self, transaction: TransactionId, why: str) -> None:
-        """The same of a transaction."""
-        tries = self.tries.setdefault(transaction, Tries())
-        former, tries.why = tries.why, why
-        tries.count += 1
-        if former != why:
-            _warn(f"transaction {transaction}", why, transaction=transaction)
+    def complain_of(self, transaction: TransactionId, reason: str) -> None:
+        """Count a failed attempt to finish a transaction, and warn if the reason has changed."""
+        attempts = self.tries.setdefault(transaction, Tries())
+        previous, attempts.why = attempts.why, reason
+        attempts.count += 1
+        if previous != reason:
+            _warn(f"transaction {transaction}", reason, transaction=transaction)
 
-    def settled_but(self, left: Set[TransactionId]) -> None:
-        """Of all other transactions there is nothing to complain any more."""
+    def settled_but(self, unfinished: Set[TransactionId]) -> None:
+        """Discard the failed attempts of all transactions that are not in `unfinished`."""
         if self.tries:
-            self.tries = {each: tries for each, tries in self.tries.items() if each in left}
+            self.tries = {
+                transaction: attempts
+                for transaction, attempts in self.tries.items()
+                if transaction in unfinished
+            }
 
     def sights(
         self,
@@ -65,7 +69,7 @@ class SweepStory:
         records: Mapping[TransactionId, Record],
         elsewhere: Set[TransactionId],
     ) -> None:
-        """Tell what is not driven here and was not seen by the round before."""
+        """Log the transactions that are not driven here and that the previous sweep did not see."""
         if not logger.isEnabledFor(logging.DEBUG):
             return
         prepared: dict[TransactionId, list[str]] = {}
@@ -77,26 +81,30 @@ class SweepStory:
             verdict = None if record is None else record.answer or record.decision.verdict
             message = "seen, open in %s; recorded in the log: %s"
             fields: dict[str, Any] = {"participants": names, "verdict": verdict}
-            shown = (", ".join(names) or "no participant that answers", verdict or "nothing")
-            log_transaction(logger, logging.DEBUG, transaction, "seen", message, *shown, **fields)
+            arguments = (", ".join(names) or "no participant that answers", verdict or "nothing")
+            log_transaction(
+                logger, logging.DEBUG, transaction, "seen", message, *arguments, **fields
+            )
         self._sighted = elsewhere
 
     def driven(self, cases: Iterable[Case], alive: Mapping[MemberId, Beat]) -> None:
-        """Tell which transactions are driven to their end now, and why."""
+        """Log each transaction that is about to be recovered, with the reason."""
         if not logger.isEnabledFor(logging.DEBUG):
             return
         for case in cases:
-            why = _why_due(case, alive)
-            about = logger, logging.DEBUG, case.transaction
-            log_transaction(*about, "driven", "is driven to its end: %s", why, reason=why)
+            reason = _why_due(case, alive)
+            log_args = logger, logging.DEBUG, case.transaction
+            log_transaction(*log_args, "driven", "is being recovered: %s", reason, reason=reason)
 
 
-def _warn(about: str, why: str, **fields: Any) -> None:
-    log_event(logger, logging.WARNING, "complaint", "%s: %s", about, why, reason=why, **fields)
+def _warn(subject: str, reason: str, **fields: Any) -> None:
+    log_event(
+        logger, logging.WARNING, "complaint", "%s: %s", subject, reason, reason=reason, **fields
+    )
 
 
 def _why_due(case: Case, alive: Mapping[MemberId, Beat]) -> str:
-    """In words, what `coordinator.engine.sweep` has judged."""
+    """Describe why the recovery rules selected this transaction."""
     if not owners_of(case.branches, case.record) & alive.keys():
         return "its owner is dead"
     if case.record is not None:

@@ -1,8 +1,8 @@
-"""What is logged of one transaction: the abnormal always, and every step where somebody listens.
+"""`logging` output for one transaction: always for problems, and for every step at DEBUG level.
 
-`Story` is made when something abnormal has to be said. `FullStory` stands between a driver and the
-protocol core, and is made with the driver where the logger `syncpoint.driver` is at DEBUG, so that
-a driver without one pays nothing for it. `docs/logs.md` lists the records and their fields.
+A `TransactionLogger` is created when there is a problem to log. A `DebugTransactionLogger` wraps
+the state machine, and is created only if the logger `syncpoint.driver` is at DEBUG, so it costs
+nothing otherwise. `docs/logs.md` lists the events and their fields.
 """
 
 from __future__ import annotations
@@ -63,39 +63,41 @@ THE_LOG = "the log"
 
 
 class Story:
-    """Says the abnormal of one transaction, whose id is on every record."""
+    """Logs the problems of one transaction, with its id on every record."""
 
     def __init__(self, core: Transaction) -> None:
         self._core = core
 
-    def say(self, level: int, what: str, message: str, *arguments: object, **fields: Any) -> None:
-        log_transaction(logger, level, self._core.id, what, message, *arguments, **fields)
+    def say(
+        self, level: int, event_name: str, message: str, *arguments: object, **fields: Any
+    ) -> None:
+        log_transaction(logger, level, self._core.id, event_name, message, *arguments, **fields)
 
     def abort_requested(self, level: int, reason: str) -> None:
-        """To be said before the event; nothing is said where it changes nothing any more."""
+        """Log an abort request unless it is too late. Call before posting the event."""
         if self._core.phase in _CAN_ABORT:
             self.say(level, "abort-requested", "abort requested: %s", reason, reason=reason)
 
     def no_answer(self, branch: Branch, error: Exception) -> None:
-        """Its text may quote what the server said of the work, so it is not logged."""
+        """Log a failed prepare. The error's text is omitted, because it may quote user data."""
         message, kind = "%s did not answer prepare: %s", kind_of(error)
         fields = {**branch_fields(branch), "error": kind, "place": raised_at(error)}
         self.say(logging.WARNING, "no-answer", message, branch.participant, kind, **fields)
 
     def not_at_once(self, branch: Branch, error: Exception) -> None:
-        """A bug of the participant, which costs time only: it is asked in the ordinary way."""
-        kind, place = kind_of(error), raised_at(error)
-        message = "%s raised where it sends at once: %s at %s"
-        fields = {**branch_fields(branch), "error": kind, "place": place}
-        arguments = (branch.participant, kind, place)
+        """Log a participant's bug on the fast path. The driver falls back to the regular path."""
+        kind, location = kind_of(error), raised_at(error)
+        message = "%s raised on the fast path: %s at %s"
+        fields = {**branch_fields(branch), "error": kind, "place": location}
+        arguments = (branch.participant, kind, location)
         self.say(logging.WARNING, "not-at-once", message, *arguments, **fields)
 
-    def failed(self, asked: str, attempt: int, error: Exception) -> None:
-        """A participant, or the log, did not answer; it will be asked again."""
+    def failed(self, target: str, attempt: int, error: Exception) -> None:
+        """Log a failed request to a participant or the log, which will be retried."""
         level = retry_level(attempt)
         message = "%s did not answer, attempt %d: %s"
-        fields = {"asked": asked, "attempt": attempt, "error": str(error)}
-        self.say(level, "retry", message, asked, attempt, error, **fields)
+        fields = {"asked": target, "attempt": attempt, "error": str(error)}
+        self.say(level, "retry", message, target, attempt, error, **fields)
 
     def heuristic(self, branch: Branch, ending: Ending) -> None:
         message = "%s ended with a %s: %s"
@@ -104,13 +106,13 @@ class Story:
         self.say(logging.ERROR, "heuristic", message, *arguments, **fields)
 
     def broken(self, error: BaseException) -> None:
-        """A bug, ours or a participant's; its text may quote an event, and so a vote's reason."""
-        message = "cannot go on, recovery will end it: %s at %s"
-        kind, place = kind_of(error), raised_at(error)
-        self.say(logging.CRITICAL, "broken", message, kind, place, error=kind, place=place)
+        """Log a bug that stopped the driver. Its text may quote a vote, so it is omitted."""
+        message = "cannot continue, recovery will finish it: %s at %s"
+        kind, location = kind_of(error), raised_at(error)
+        self.say(logging.CRITICAL, "broken", message, kind, location, error=kind, place=location)
 
     def told(self, error: BaseException | None) -> None:
-        """The caller gets this exception, or with None the result."""
+        """Log what the caller receives: `error`, or the result if `error` is None."""
         if isinstance(error, OutcomeUnknown):
             self._say_told(logging.WARNING, error)
 
@@ -123,23 +125,23 @@ class Story:
 
 
 class FullStory(Story):
-    """Tells each event and each action as the core takes and gives them."""
+    """Logs every event and action of one transaction's state machine."""
 
     def __init__(self, core: Transaction, seconds: float, claims: tuple[Claim, ...]) -> None:
         super().__init__(core)
         self.ours = False
-        """Whether a proposal of ours was answered with the record that it had just written."""
+        """True if a proposal of this driver created the record."""
         self._branches: dict[BranchId, Branch] = {}
         self._know(*core.branches)
         self._proposed: list[Decision] = []
         self._log_failed = False
         if core.phase is Phase.ACTIVE:
             key = claims[0].key if claims else None
-            message = "begun, to end within %.3g s"
+            message = "started with a timeout of %.3g s"
             self.say(DEBUG, "begun", message, seconds, seconds=seconds, key=key)
 
     def step(self, event: Event) -> list[Action]:
-        """`Transaction.step`, told."""
+        """Call the state machine's `step`, and log the event and the resulting actions."""
         before = self._core.phase
         actions = self._core.step(event)
         self._tell_event(event)
@@ -150,9 +152,9 @@ class FullStory(Story):
             self._tell_action(action)
         return actions
 
-    def failed(self, asked: str, attempt: int, error: Exception) -> None:
-        self._log_failed = self._log_failed or asked == THE_LOG
-        super().failed(asked, attempt, error)
+    def failed(self, target: str, attempt: int, error: Exception) -> None:
+        self._log_failed = self._log_failed or target == THE_LOG
+        super().failed(target, attempt, error)
 
     def told(self, error: BaseException | None) -> None:
         self._say_told(logging.WARNING if isinstance(error, OutcomeUnknown) else DEBUG, error)
@@ -161,7 +163,7 @@ class FullStory(Story):
         match event:
             case Enlisted(branch=branch):
                 self._know(branch)
-                message = "%s takes part as branch %s"
+                message = "%s is enlisted as branch %s"
                 self.say(
                     DEBUG,
                     "enlisted",
@@ -185,15 +187,15 @@ class FullStory(Story):
             case ClaimStands(claim=claim, holder=holder):
                 message = "not recorded: %s %r is held by %s"
                 fields = {"key": claim.key, "holder": holder}
-                told = claim.space, claim.key, holder or "nobody here any more"
-                self.say(DEBUG, "claim-held", message, *told, **fields)
+                arguments = claim.space, claim.key, holder or "nobody here any more"
+                self.say(DEBUG, "claim-held", message, *arguments, **fields)
             case NotRecorded(reason=reason):
                 self.say(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)
             case Answered(verdict=verdict):
-                message = "the resource's own answer is the decision: %s"
+                message = "the resource's own outcome is the decision: %s"
                 self.say(DEBUG, "answered", message, verdict, verdict=verdict)
             case Resolved(verdict=verdict):
-                message = "the log has recorded that answer: %s"
+                message = "the log has recorded that outcome: %s"
                 self.say(DEBUG, "resolved", message, verdict, verdict=verdict)
             case Finished(branch=branch_id, ending=ending):
                 fields = {**self._of(branch_id), "ending": ending.kind}
@@ -208,15 +210,15 @@ class FullStory(Story):
 
     def _tell_decision(self, decision: Decision) -> None:
         ours: bool | None
-        ours, by = True, "by us"
+        ours, author = True, "by us"
         if not self.ours and (decision.verdict is Verdict.ABORT or decision not in self._proposed):
-            # An earlier proposal of ours may have been recorded whose answer was lost. A commit
-            # names the branches of its proposer; all aborts are alike.
+            # An earlier proposal of ours may have been recorded although its response was lost. A
+            # commit's branches identify its proposer, but all aborts look the same.
             may_be_ours = decision.verdict is Verdict.ABORT and self._log_failed
-            ours, by = (None, "by us or another") if may_be_ours else (False, "by another")
+            ours, author = (None, "by us or another") if may_be_ours else (False, "by another")
         message = "the decision in the log is %s, recorded %s"
         fields = {"verdict": decision.verdict, "ours": ours}
-        self.say(DEBUG, "decided", message, decision.verdict, by, **fields)
+        self.say(DEBUG, "decided", message, decision.verdict, author, **fields)
 
     def _tell_action(self, action: Action) -> None:
         match action:
@@ -226,7 +228,7 @@ class FullStory(Story):
                 fields = {"verdict": decision.verdict}
                 self.say(DEBUG, "proposed", message, decision.verdict, **fields)
             case RecordAnswer(verdict=verdict):
-                message = "the answer %s is to be recorded"
+                message = "recording the outcome %s"
                 self.say(DEBUG, "recording-answer", message, verdict, verdict=verdict)
             case Prepare(branch=branch):
                 self._tell_asked(branch, "prepare")
@@ -243,14 +245,20 @@ class FullStory(Story):
             case Rollback(branch=branch):
                 self._tell_asked(branch, "roll back")
 
-    def _tell_asked(self, branch: Branch, verb: str) -> None:
+    def _tell_asked(self, branch: Branch, request: str) -> None:
         message = "%s is asked to %s"
         self.say(
-            DEBUG, "asked", message, branch.participant, verb, verb=verb, **branch_fields(branch)
+            DEBUG,
+            "asked",
+            message,
+            branch.participant,
+            request,
+            verb=request,
+            **branch_fields(branch),
         )
 
     def _know(self, *branches: Branch) -> None:
-        """Events name a branch by its id; it was enlisted, or is named by what was decided."""
+        """Remember enlisted or decided branches, since events refer to them only by id."""
         self._branches.update((branch.id, branch) for branch in branches)
 
     def _of(self, branch_id: BranchId) -> dict[str, str]:

@@ -1,3 +1,3 @@
-"""One transaction, from the call of a function to its outcome."""
+"""The life cycle of one transaction, from the call of a function to its outcome."""
 
 from __future__ import annotations

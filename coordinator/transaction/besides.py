@@ -1,7 +1,8 @@
-"""Work on a participant's resource that runs beside the transaction, since nothing has joined it.
+"""Detect writes that bypass the current transaction because their session was not enlisted.
 
-It commits alone, or is lost, whatever becomes of the transaction: mostly an `enlist` was forgotten.
-A participant that can see such work asks `beside`, and tells of it by `tell`.
+Such a write commits on its own or is lost, regardless of the transaction's outcome. The usual cause
+is a missing `enlist`. A participant that can see these writes calls `active_transaction_for` and
+then `report_unenlisted_write`.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ logger = logging.getLogger("syncpoint.transactional")
 PLACES_MOST = 1000
 
 _told: set[tuple[str, str]] = set()
-"""Participants and places of which the log has been told."""
+"""The pairs of participant and call site that have already been logged."""
 
 
 def beside(participant: Participant) -> GlobalTransaction | None:
-    """The transaction that runs here and could have the participant's work; None if there is none.
+    """Return the running transaction that the participant's writes should belong to, if any.
 
-    What goes on after the body has returned belongs to no transaction.
+    Work that continues after the transaction's body has returned belongs to no transaction.
     """
     transaction = running()
     if transaction is None or transaction.is_left or transaction.is_over:
@@ -36,10 +37,11 @@ def beside(participant: Participant) -> GlobalTransaction | None:
     return None if engine.settings.unenlisted_work == "allow" else transaction
 
 
-def tell(transaction: GlobalTransaction, participant: Participant, place: str) -> None:
-    """Say in the log that the place has worked beside the transaction, once for each.
+def tell(transaction: GlobalTransaction, participant: Participant, call_site: str) -> None:
+    """Log an unenlisted write, once per participant and call site.
 
-    Where the settings refuse it the transaction is doomed, and `TransactionError` raised.
+    Raises:
+        TransactionError: `unenlisted_work` is `refuse`. The transaction is marked rollback-only.
     """
     name = participant.name
     enlist = (
@@ -47,18 +49,19 @@ def tell(transaction: GlobalTransaction, participant: Participant, place: str) -
         if transaction.blocking
         else f"await {name}.enlist(session)"
     )
-    why = (
-        f"{place} writes to {name} outside the transaction that runs there, which neither commits "
+    reason = (
+        f"{call_site} writes to {name} outside the transaction that runs there, which "
+        "neither commits "
         f"nor rolls that work back: write `{enlist}` before the session's first statement. Work "
         "that is meant to be outside belongs in a function with propagation='not_supported'"
     )
     if transaction._engine.settings.unenlisted_work == "refuse":
-        transaction.doom(TransactionAborted(why, transaction_id=transaction.id_in_logs))
-        raise TransactionError(why)
-    if (name, place) in _told or len(_told) >= PLACES_MOST:
+        transaction.doom(TransactionAborted(reason, transaction_id=transaction.id_in_logs))
+        raise TransactionError(reason)
+    if (name, call_site) in _told or len(_told) >= PLACES_MOST:
         return
-    _told.add((name, place))
-    fields = {"participant": name, "place": place}
+    _told.add((name, call_site))
+    fields = {"participant": name, "place": call_site}
     log_transaction(
-        logger, logging.WARNING, transaction.id_in_logs, "not-enlisted", "%s", why, **fields
+        logger, logging.WARNING, transaction.id_in_logs, "not-enlisted", "%s", reason, **fields
     )

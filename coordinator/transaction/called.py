@@ -1,9 +1,9 @@
-"""One transaction in several services: the seams that a participant for calls builds on.
+"""Transactions that span services: the callee's side, and the caller's enlistment of its votes.
 
-A called service works in a `CalledTransaction` and hands its votes back with its answer; who called
-makes them part of its transaction by `enlist_votes`. Nobody is asked for a vote: the called side
-proposes its commit as ever, and the proposal goes to the caller instead of the log. From then on
-only the log can say how it ends, and whatever the record does not name is rolled back.
+A called service works in a `CalleeTransaction` and returns its votes with its response. The caller
+adds them to its transaction with `enlist_votes`. There is no separate prepare request: the callee
+proposes its commit as usual, but the proposal goes to the caller instead of the log. From then on
+only the log determines the outcome, and any branch that is missing from the record is rolled back.
 """
 
 from __future__ import annotations
@@ -41,10 +41,12 @@ if TYPE_CHECKING:
 
 
 class Votes(msgspec.Struct, frozen=True):
-    """What a called service says at the end of a call.
+    """The votes that a called service returns at the end of a call.
 
-    `branches` are prepared, each with its token. Otherwise `refusal` says why the transaction must
-    abort, and `retryable` whether running it again may help; then nothing is prepared.
+    Attributes:
+        branches: The prepared branches, with their tokens.
+        refusal: If set, why the transaction must abort. Nothing is prepared then.
+        retryable: True if running the aborted transaction again may succeed.
     """
 
     branches: tuple[Branch, ...] = ()
@@ -53,7 +55,7 @@ class Votes(msgspec.Struct, frozen=True):
 
 
 class _ToTheCaller:
-    """A driver's surroundings in a called service: its commit is for the caller to propose."""
+    """A `DriverContext` that captures the commit proposal for the caller instead of logging it."""
 
     def __init__(self, engine: Engine) -> None:
         self.log = cast(Log, self)
@@ -67,23 +69,28 @@ class _ToTheCaller:
         self.proposed: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
 
     async def propose(self, proposal: Proposal) -> Any:
-        """Never answers: `Driver.abandon` ends the wait, when the votes are on their way."""
+        """Capture the decision, then block until the driver is abandoned after the vote."""
         self.proposed.set_result(proposal.decision)
         await asyncio.get_running_loop().create_future()
 
     def mark(self, mark: Mark) -> None:
-        """Who drives the transaction marks its branches."""
+        """Do nothing: the caller records the completion of branches."""
 
     def ended(self, driver: Driver) -> None:
-        """The engine does not know of it: several calls of one transaction may run here."""
+        """Do nothing: the engine does not track callees, as several may share a transaction id."""
 
 
 class CalledTransaction(GlobalTransaction):
-    """The part of somebody else's transaction that one call does here.
+    """The part of a caller's transaction that one request performs in this service.
 
-    It is begun on the engine's loop, with the time that the caller has left, in seconds, and ended
-    by `answer` alone. Whether it is synchronous is told by the first that works in it, unless
-    `blocking` says so. `headers` are those of the request that tell of its trace.
+    It must be created on the engine's loop, and is finished only by `vote`.
+
+    Args:
+        engine: This service's engine.
+        name: The caller's transaction id.
+        seconds: The time remaining until the caller's deadline.
+        blocking: Whether the transaction is synchronous. By default, its first use decides.
+        headers: The request's trace headers.
     """
 
     def __init__(
@@ -106,22 +113,22 @@ class CalledTransaction(GlobalTransaction):
 
     @property
     def has_ended(self) -> bool:
-        """True once it is answered: what runs on, as a background task does, is no part of it."""
+        """True once it has voted. Later work, such as a background task, is not part of it."""
         return self._answered
 
     @property
     def elsewhere(self) -> Mapping[BranchId, Participant]:
-        """Who ends the branches of services that were called from here in turn."""
+        """For each branch of a service that this one called, the participant that finishes it."""
         return self._driver.elsewhere
 
     @property
     def has_worked(self) -> bool:
-        """Some participant takes part in it here."""
+        """True if any participant is enlisted here."""
         return bool(self._driver.core.branches)
 
     @property
     def doomed_by(self) -> TransactionAborted | None:
-        """Why it will abort, whatever the handler answers."""
+        """The reason why it will abort regardless of the handler's response, if any."""
         return self._doom
 
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
@@ -138,7 +145,7 @@ class CalledTransaction(GlobalTransaction):
     async def enlist(
         self, participant: Participant, *, one_phase: bool = False, last_resource: bool = False
     ) -> Xid:
-        """See `GlobalTransaction.enlist`; a last resource cannot take part in a call."""
+        """Enlist as `GlobalTransaction.enlist` does, but reject a last resource."""
         if last_resource:
             raise ConfigurationError(
                 f"{participant.name} cannot prepare, so it can take part only in the service that "
@@ -147,20 +154,21 @@ class CalledTransaction(GlobalTransaction):
         return await super().enlist(participant)
 
     def give_up(self, reason: str) -> None:
-        """Roll back what still works or prepares: nobody waits for its votes any more."""
+        """Roll back, if still active or preparing, because the caller no longer needs the votes."""
         if self._driver.core.phase in (Phase.ACTIVE, Phase.PREPARING):
             self._abort(DEBUG, reason, retryable=True)
 
     async def answer(self, error: BaseException | None) -> Votes:
-        """End the call: prepare and return the votes, or roll back for what went wrong.
+        """Finish the call: prepare and return the votes, or roll back if there is an error.
 
-        Nothing is held afterwards, and what is prepared here is for the caller's decision to end.
+        Afterwards no connections are held, and the caller's decision resolves the prepared
+        branches.
         """
         self.is_left = True
         alarm_of(self.loop).clear(self)
         try:
             if self._locks and error is None and self._doom is None:
-                # The caller's decision knows nothing of the locks that this service holds.
+                # The caller's decision does not check the locks that this service holds.
                 try:
                     await self._confirm_locks()
                 except asyncio.CancelledError:
@@ -182,11 +190,11 @@ class CalledTransaction(GlobalTransaction):
         driver, core = self._driver, self._driver.core
         if core.phase is Phase.ACTIVE:
             driver.post(CommitRequested())
-        left = max(driver.deadline - self.loop.time(), 0.0)
-        over = self.loop.create_task(driver.until_over(left + GRACE_SECONDS))
-        either: set[asyncio.Future[Any]] = {over, self._around.proposed}
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        over.cancel()
+        remaining = max(driver.deadline - self.loop.time(), 0.0)
+        done = self.loop.create_task(driver.until_over(remaining + GRACE_SECONDS))
+        awaited: set[asyncio.Future[Any]] = {done, self._around.proposed}
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        done.cancel()
         if not self._around.proposed.done():
             await asyncio.wait({self.look_for_waits()})
             self.give_up(self._deadline_passed)
@@ -196,9 +204,12 @@ class CalledTransaction(GlobalTransaction):
         driver.abandon()
         prepared = {branch.id for branch in named}
         readers = [branch for branch in core.branches if branch.id not in prepared]
-        # A session cannot wait for a decision that may come to another process, or never.
-        ends = (self._engine.participants[each.participant].commit(each) for each in readers)
-        await asyncio.gather(*ends, return_exceptions=True)
+        # A read-only session cannot wait for a decision that may go to another process or never
+        # come.
+        commits = (
+            self._engine.participants[reader.participant].commit(reader) for reader in readers
+        )
+        await asyncio.gather(*commits, return_exceptions=True)
         if named:
             self._engine.answered(core.id, driver.deadline)
         return Votes(named)
@@ -207,29 +218,31 @@ class CalledTransaction(GlobalTransaction):
 def enlist_votes(
     transaction: GlobalTransaction, branches: Iterable[Branch], service: EndsBranches
 ) -> None:
-    """Make branches part of the transaction that a called service has prepared.
+    """Add branches that a called service has prepared to the caller's transaction.
 
-    `service` stands for all of them: their second phase goes there and nowhere else. Called on the
-    event loop of the transaction. Raises `TransactionError` once the commit or the rollback began:
-    then the decision will not name them, and the called service rolls them back.
+    Phase two of these branches goes only to `service`. Call this on the transaction's event loop.
+
+    Raises:
+        TransactionError: The commit or rollback has already started. The decision will not include
+            the branches, so the called service rolls them back.
     """
     driver = transaction._driver
     if transaction.is_over:
         raise TransactionError(
-            f"transaction {driver.core.id} was {driver.core.phase} when the answer came: the "
+            f"transaction {driver.core.id} was {driver.core.phase} when the response arrived: the "
             "called service rolls its work back. Wait for every call before the function returns"
         )
     for branch in branches:
         vote = Vote(VoteKind.PREPARED, branch.token)
-        driver.elsewhere[branch.id] = cast("Participant", service)  # it is never asked for a vote
+        driver.elsewhere[branch.id] = cast("Participant", service)  # it is never asked to prepare
         driver.post(Enlisted(Branch(branch.xid, branch.participant), vote))
 
 
 def trace_headers(transaction: GlobalTransaction) -> Mapping[str, str]:
-    """What a call carries so that its spans come below the transaction's."""
+    """Return the headers that make a call's spans children of the transaction's span."""
     return tracing.headers_of(transaction._driver)
 
 
 def log_of(transaction: GlobalTransaction) -> Log:
-    """Where its decision will stand."""
+    """Return the log that will record the transaction's decision."""
     return transaction._engine.log

@@ -1,7 +1,7 @@
-"""Which transaction the calling task or thread runs in.
+"""The current transaction of the calling task or thread.
 
-It is carried by a context variable, so that `asyncio.gather`, `TaskGroup` and `asyncio.to_thread`
-carry it too.
+It is stored in a context variable, so `asyncio.gather`, `TaskGroup` and `asyncio.to_thread`
+propagate it.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ _suspended: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_suspend
 
 
 def current() -> GlobalTransaction | None:
-    """The transaction that the calling task or thread runs in, if any."""
+    """Return the transaction that the calling task or thread runs in, or None."""
     return _current.get()
 
 
 def running() -> GlobalTransaction | None:
-    """The transaction that `current` is, unless it has ended and a stray task goes on.
+    """Return the current transaction, or None in a task that has outlived it.
 
-    A body that runs on after its deadline, as one in a thread does, is no stray: what it calls must
-    not begin a transaction of its own and commit it.
+    A body that keeps running after its deadline, as a thread does, still counts as inside. The
+    functions it calls must not start and commit transactions of their own.
     """
     transaction = _current.get()
     return None if transaction is None else _unless_ended(transaction)
 
 
-def _doom_what_runs(why: str) -> None:
+def _doom_what_runs(reason: str) -> None:
     transaction = running()
     if transaction is not None:
-        transaction.doom(TransactionAborted(why, transaction_id=transaction.id_in_logs))
+        transaction.doom(TransactionAborted(reason, transaction_id=transaction.id_in_logs))
 
 
 unawaited.tell(_doom_what_runs)
 
 
 def waiting() -> GlobalTransaction | None:
-    """The transaction that waits for what the calling task or thread does, in it or without it."""
+    """Return the active or suspended transaction that waits for the calling code, if any."""
     suspended = _suspended.get()
     return running() or (None if suspended is None else _unless_ended(suspended))
 
@@ -62,7 +62,7 @@ def _unless_ended(transaction: GlobalTransaction) -> GlobalTransaction | None:
 
 @contextmanager
 def outside() -> Iterator[None]:
-    """In the block no transaction runs; one that did waits for its end."""
+    """Run the block without a transaction, suspending the current one until the block ends."""
     suspended = _suspended.set(waiting())
     token = enter(None)
     try:
@@ -73,15 +73,16 @@ def outside() -> Iterator[None]:
 
 
 def enter(transaction: GlobalTransaction | None) -> Token[GlobalTransaction | None]:
-    """From now on the calling task or thread runs in that transaction, or in none."""
+    """Set or clear the current transaction of the calling task or thread."""
     return _current.set(transaction)
 
 
 def leave(token: Token[GlobalTransaction | None]) -> None:
-    """Go back to what was current before `enter`.
+    """Restore the transaction that was current before `set_current`.
 
-    A framework may leave a block in another context than it entered it in, as it does with a
-    dependency that runs in threads: there nothing has changed, and the transaction is to end.
+    A framework may exit a block in a different context than it entered it in, for example with a
+    dependency that runs in threads. That context has nothing to restore, and the transaction must
+    still finish, so the error is ignored.
     """
     try:
         _current.reset(token)
@@ -90,10 +91,15 @@ def leave(token: Token[GlobalTransaction | None]) -> None:
 
 
 def required(verb: str, *, blocking: bool) -> GlobalTransaction:
-    """The transaction that `verb`, the name of a participant's method, is to work in.
+    """Return the current transaction, for a participant method that needs one.
 
-    `blocking` tells which face was called. Raises `TransactionError` outside a transaction, in one
-    that was begun with the other face, and for the synchronous face on a running event loop.
+    Args:
+        verb: The name of the method, for error messages.
+        blocking: True if the method belongs to the synchronous API.
+
+    Raises:
+        TransactionError: There is no transaction, it was started through the other API, or a
+            synchronous method was called on a running event loop.
     """
     if blocking:
         refuse_on_a_running_loop(verb)
@@ -101,12 +107,12 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
     if transaction is None:
         refuse_in_a_saga_function(asyncio_compat.running_loop())
         within = "with coordinator.blocking" if blocking else "async with coordinator"
-        if bare := _called_bare():
+        if bypassed := _called_bare():
             raise TransactionError(
-                f"{verb} was called outside a transaction: {bare}() was called without its "
+                f"{verb} was called outside a transaction: {bypassed}() was called without its "
                 "@coordinator.transactional. A decorator below that one, such as @app.post, has "
                 "registered the function as it was: write @coordinator.transactional last, "
-                f"directly above `def {bare}`"
+                f"directly above `def {bypassed}`"
             )
         raise TransactionError(
             f"{verb} was called outside a transaction: call it in a function decorated with "
@@ -117,27 +123,30 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
 
 
 def refuse_lock_inside(engine: Engine) -> None:
-    """Raise `TransactionError` for a lock that is taken where one of its transactions runs."""
+    """Raise `TransactionError` if a transaction of `engine` is active, for a lock acquisition."""
     transaction = running()
     if transaction is not None and transaction.belongs_to(engine):
         raise TransactionError(
-            "a lock was wanted inside a transaction, and would be free before the commit: take it "
-            "around the transaction, or write @coordinator.transactional(lock=...)"
+            "a lock was requested inside a transaction, and would be free before the commit: "
+            "take it around the transaction, or write @coordinator.transactional(lock=...)"
         )
 
 
 def remember_decorated(function: Callable[..., Any]) -> None:
-    """Each call of it is to be in a transaction. The task of a library keeps what it calls."""
-    kept = {} if inspect.isroutine(function) else getattr(function, "__dict__", {})
-    called: list[Callable[..., Any]] = [function, *filter(inspect.isfunction, kept.values())]
-    for each in called:
-        code = getattr(inspect.unwrap(each), "__code__", None)
+    """Register a transactional function, or those in a task object, to detect direct calls."""
+    attributes = {} if inspect.isroutine(function) else getattr(function, "__dict__", {})
+    functions: list[Callable[..., Any]] = [
+        function,
+        *filter(inspect.isfunction, attributes.values()),
+    ]
+    for target in functions:
+        code = getattr(inspect.unwrap(target), "__code__", None)
         if code is not None:
             _decorated.add(code)
 
 
 def _called_bare() -> str:
-    """The decorated function that runs here although its decorator was not called, if one does."""
+    """Return the name of a transactional function on the stack that bypassed its decorator."""
     for frame in places.frames():
         caller = frame.f_back
         if frame.f_code in _decorated and (caller is None or not places.is_ours(caller)):
@@ -145,30 +154,30 @@ def _called_bare() -> str:
     return ""
 
 
-def refuse_block(instead: str) -> Callable[..., NoReturn]:
-    """For the methods of a block that was written for the other face; raises `TransactionError`."""
+def refuse_block(hint: str) -> Callable[..., NoReturn]:
+    """Return a context manager method that raises `TransactionError` for the wrong `with`."""
 
-    def refuse(*_: object) -> NoReturn:
-        raise TransactionError(f"this is the wrong kind of `with`: {instead}")
+    def reject(*_: object) -> NoReturn:
+        raise TransactionError(f"this is the wrong kind of `with`: {hint}")
 
-    return refuse
+    return reject
 
 
-def refuse_on_a_running_loop(verb: str, hint: str = "use the asynchronous verb") -> None:
-    """Raise `ConfigurationError` if the calling thread runs an event loop: it would stand still."""
-    running = asyncio_compat.running_loop()
-    if running is None:
+def refuse_on_a_running_loop(operation: str, hint: str = "use the asynchronous method") -> None:
+    """Raise `ConfigurationError` if a synchronous call would block this thread's event loop."""
+    loop = asyncio_compat.running_loop()
+    if loop is None:
         return
-    refuse_in_a_saga_function(running)
+    refuse_in_a_saga_function(loop)
     raise ConfigurationError(
-        f"{verb} is synchronous and would stop the event loop that runs in this thread: "
+        f"{operation} is synchronous and would stop the event loop that runs in this thread: "
         f"{hint}, or call it in a thread of its own"
     )
 
 
-def refuse_in_a_saga_function(running: asyncio.AbstractEventLoop | None) -> None:
-    """Raise `ConfigurationError` on the event loop of a saga function, which does no I/O."""
-    function = getattr(running, "saga_function", None)
+def refuse_in_a_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
+    """Raise `ConfigurationError` if `loop` runs a saga function, which must not do I/O."""
+    function = getattr(loop, "saga_function", None)
     if function is not None:
         raise ConfigurationError(
             f"{function} uses a transaction outside of a step: a saga function runs again after a "

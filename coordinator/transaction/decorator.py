@@ -1,8 +1,8 @@
-"""`@coordinator.transactional`: a function whose every call is a transaction, or part of one.
+"""The implementation of `@coordinator.transactional`.
 
-It looks once, at the definition, whether it decorates a coroutine function. An ordinary function
-runs in a synchronous transaction; if it turns out to return an awaitable or a generator, its work
-has not happened yet, and the transaction aborts instead of committing before the body ran.
+The decorator checks once, at definition time, whether the function is a coroutine function. Any
+other function runs in a synchronous transaction. If it then returns an awaitable or a generator,
+its work has not happened yet, so the transaction aborts instead of committing too early.
 """
 
 from __future__ import annotations
@@ -42,19 +42,20 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 RETRYABLE_SQLSTATES = ("40001", "40P01")
 _REPLANS = "RevalidateCachedQuery"
-"""The function of PostgreSQL that refuses a prepared statement after a migration of its tables. The
-SQLSTATE stands for all that is not supported."""
+"""The PostgreSQL function that rejects a prepared statement after its tables were altered. The
+SQLSTATE alone is too broad: it covers every unsupported feature.
+"""
 PAUSE_SECONDS_FIRST = 0.05
 PAUSE_SECONDS_MOST = 2.0
 ATTEMPTS_MOST = 100
 _OF_ITS_OWN = (Propagation.REQUIRED, Propagation.REQUIRES_NEW)
 _ALWAYS_IN_ONE = (*_OF_ITS_OWN, Propagation.MANDATORY)
 _KEPT_AS = {"celery": "run", "click": "callback", "dramatiq": "fn", "taskiq": "original_func"}
-"""Where the tasks and commands of a library keep the function that they call."""
+"""For each library, the attribute in which its task or command objects store their function."""
 
 
 class How(msgspec.Struct, frozen=True, kw_only=True):
-    """What the decorator was given; `timeout` in seconds."""
+    """The arguments of the decorator. `timeout` is in seconds."""
 
     timeout: float
     propagation: Propagation = Propagation.REQUIRED
@@ -65,7 +66,7 @@ class How(msgspec.Struct, frozen=True, kw_only=True):
     locking: Locking | None = None
 
     def validate(self) -> How:
-        """Return self; raises `ConfigurationError` naming the argument that cannot work."""
+        """Return self, or raise `ConfigurationError` that names the invalid argument."""
         attempts = self.attempts
         if not isinstance(attempts, int) or not 1 <= attempts <= ATTEMPTS_MOST:
             raise ConfigurationError(f"attempts is {attempts!r}: give 1 to {ATTEMPTS_MOST}")
@@ -99,26 +100,26 @@ class How(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-def decorate(function: F, how: How, engine: Callable[[], Engine], home: LoopHost) -> F:
-    """The function as a transactional one, of the same kind and signature."""
+def decorate(function: F, config: How, engine: Callable[[], Engine], host: LoopHost) -> F:
+    """Return a transactional wrapper of the same kind and signature as `function`."""
     if isinstance(function, staticmethod | classmethod):
-        inner = decorate(function.__func__, how, engine, home)
+        inner = decorate(function.__func__, config, engine, host)
         return type(function)(inner)
-    if (kept_as := _kept_as(function)) is not None:
-        inner = decorate(getattr(function, kept_as), how, engine, home)
-        setattr(function, kept_as, inner)  # a task stays one, with what runs it elsewhere
+    if (attribute := _kept_as(function)) is not None:
+        inner = decorate(getattr(function, attribute), config, engine, host)
+        setattr(function, attribute, inner)  # keep the task object, which workers look up
         return function
     refuse_what_has_no_body(function)
-    if how.propagation in _ALWAYS_IN_ONE:
+    if config.propagation in _ALWAYS_IN_ONE:
         remember_decorated(function)
-    body = _Body(function, how)
+    body = _Body(function, config)
     if is_coroutine_function(function):
         return _asynchronous(function, body, engine)
-    return _synchronous(function, body, home)
+    return _synchronous(function, body, host)
 
 
 def _asynchronous(function: F, body: _Body, engine: Callable[[], Engine]) -> F:
-    async def once(options: Options, args: Any, kwargs: Any) -> Any:
+    async def run_once(options: Options, args: Any, kwargs: Any) -> Any:
         scope = Scope(engine, options)
         try:
             transaction = await scope.__aenter__()
@@ -134,44 +135,44 @@ def _asynchronous(function: F, body: _Body, engine: Callable[[], Engine]) -> F:
         await scope.__aexit__(None, None, None)
         return result
 
-    async def locked(place: Place, options: Options, args: Any, kwargs: Any) -> Any:
+    async def run_with_locks(action: Place, options: Options, args: Any, kwargs: Any) -> Any:
         locking = body.how.locking
         if locking is None:
-            return await once(options, args, kwargs)
-        if place is Place.JOINS:
+            return await run_once(options, args, kwargs)
+        if action is Place.JOINS:
             locking.refuse_to_join(body.name, args, kwargs)
-            return await once(options, args, kwargs)
+            return await run_once(options, args, kwargs)
         async with locking.around(options.timeout, args, kwargs):
-            return await once(options, args, kwargs)
+            return await run_once(options, args, kwargs)
 
     @functools.wraps(function)
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        place = place_of(body.how.propagation, body.name)
-        if place is Place.WITHOUT:
+        action = place_of(body.how.propagation, body.name)
+        if action is Place.WITHOUT:
             with outside():
                 return await function(*args, **kwargs)
         options = body.options(args, kwargs)
-        attempts = body.how.attempts if place is Place.BEGINS else 1
-        for number in range(1, attempts):
+        attempts = body.how.attempts if action is Place.BEGINS else 1
+        for attempt in range(1, attempts):
             try:
-                return await locked(place, options, args, kwargs)
+                return await run_with_locks(action, options, args, kwargs)
             except Exception as error:
                 if not another_attempt_may_help(error):
                     raise
-            await asyncio.sleep(pause_before(number))
-        return await locked(place, options, args, kwargs)
+            await asyncio.sleep(pause_before(attempt))
+        return await run_with_locks(action, options, args, kwargs)
 
     return wrapper  # type: ignore[return-value]
 
 
-def _synchronous(function: F, body: _Body, home: LoopHost) -> F:
+def _synchronous(function: F, body: _Body, host: LoopHost) -> F:
     def call(args: Any, kwargs: Any) -> Any:
         result = function(*args, **kwargs)
         body.refuse_unfinished(result)
         return result
 
-    def once(options: Options, args: Any, kwargs: Any) -> Any:
-        scope = BlockingScope(home, options)
+    def run_once(options: Options, args: Any, kwargs: Any) -> Any:
+        scope = BlockingScope(host, options)
         try:
             transaction = scope.__enter__()
         except AlreadyDecided as decided:
@@ -186,47 +187,47 @@ def _synchronous(function: F, body: _Body, home: LoopHost) -> F:
         scope.__exit__(None, None, None)
         return result
 
-    def locked(place: Place, options: Options, args: Any, kwargs: Any) -> Any:
+    def run_with_locks(action: Place, options: Options, args: Any, kwargs: Any) -> Any:
         locking = body.how.locking
         if locking is None:
-            return once(options, args, kwargs)
-        if place is Place.JOINS:
+            return run_once(options, args, kwargs)
+        if action is Place.JOINS:
             locking.refuse_to_join(body.name, args, kwargs)
-            return once(options, args, kwargs)
+            return run_once(options, args, kwargs)
         with locking.around_blocking(options.timeout, args, kwargs):
-            return once(options, args, kwargs)
+            return run_once(options, args, kwargs)
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        place = place_of(body.how.propagation, body.name)
-        if place is Place.WITHOUT:
+        action = place_of(body.how.propagation, body.name)
+        if action is Place.WITHOUT:
             with outside():
                 return call(args, kwargs)
         refuse_on_a_running_loop(
-            f"{body.name} is an ordinary function, whose transaction", hint=body.hint
+            f"{body.name} is not a coroutine function, so its transaction", hint=body.hint
         )
         options = body.options(args, kwargs)
-        attempts = body.how.attempts if place is Place.BEGINS else 1
-        for number in range(1, attempts):
+        attempts = body.how.attempts if action is Place.BEGINS else 1
+        for attempt in range(1, attempts):
             try:
-                return locked(place, options, args, kwargs)
+                return run_with_locks(action, options, args, kwargs)
             except Exception as error:
                 if not another_attempt_may_help(error):
                     raise
-            time.sleep(pause_before(number))
-        return locked(place, options, args, kwargs)
+            time.sleep(pause_before(attempt))
+        return run_with_locks(action, options, args, kwargs)
 
     return wrapper  # type: ignore[return-value]
 
 
 class _Body:
-    """A decorated function with what its calls have in common."""
+    """The state shared by all calls of one decorated function."""
 
-    def __init__(self, function: Callable[..., Any], how: How) -> None:
+    def __init__(self, function: Callable[..., Any], config: How) -> None:
         self.name = f"{name_of(function)}()"
-        self.how = how
-        self.results = Results(function, self.name) if how.record_result else None
-        self.repeats = Repeats(function, self.name, how.not_compared) if how.key else None
+        self.how = config
+        self.results = Results(function, self.name) if config.record_result else None
+        self.repeats = Repeats(function, self.name, config.not_compared) if config.key else None
 
     @property
     def hint(self) -> str:
@@ -236,25 +237,28 @@ class _Body:
         )
 
     def options(self, args: Any, kwargs: Any) -> Options:
-        how = self.how
-        key = asked = None
-        if how.key is not None and self.repeats is not None:
-            asked = self.repeats.asked(key := check_key(how.key(*args, **kwargs)), args, kwargs)
+        config = self.how
+        key = fingerprint = None
+        if config.key is not None and self.repeats is not None:
+            fingerprint = self.repeats.asked(
+                key := check_key(config.key(*args, **kwargs)), args, kwargs
+            )
         return Options(
-            timeout=how.timeout,
-            propagation=how.propagation,
+            timeout=config.timeout,
+            propagation=config.propagation,
             key=key,
-            asked=asked,
+            asked=fingerprint,
             what=self.name,
         )
 
-    def first_result(self, decided: AlreadyDecided, asked: Asked | None) -> Any:
-        """What the key's commit recorded; raises `decided` if that was nothing.
+    def first_result(self, decided: AlreadyDecided, fingerprint: Asked | None) -> Any:
+        """Return the result recorded by the key's commit, or raise `decided` if there is none.
 
-        Raises `ConfigurationError` if another function has used the key, or another call of it.
+        Raises:
+            ConfigurationError: The key was used by another function or for a different request.
         """
-        if self.repeats is not None and asked is not None:
-            self.repeats.refuse_another(decided, asked)
+        if self.repeats is not None and fingerprint is not None:
+            self.repeats.refuse_another(decided, fingerprint)
         if self.results is None or not decided.attachment:
             raise decided
         if not self.results.may_be_in(decided.attachment):
@@ -266,7 +270,7 @@ class _Body:
         return self.results.decode(decided.attachment)
 
     def refuse_unfinished(self, result: object) -> None:
-        """Raise `ConfigurationError` if the body has not run yet although its call returned."""
+        """Raise `ConfigurationError` if the function returned an awaitable or a generator."""
         if inspect.iscoroutine(result) or inspect.isgenerator(result):
             result.close()
         elif not (inspect.isawaitable(result) or inspect.isasyncgen(result)):
@@ -278,47 +282,47 @@ class _Body:
 
 
 def another_attempt_may_help(error: BaseException) -> bool:
-    """Whether running the whole function again may succeed: never when the outcome is unknown."""
+    """Return True if running the function again may succeed. False if the outcome is unknown."""
     if isinstance(error, OutcomeUnknown | HeuristicOutcome | AlreadyDecided):
         return False
     if isinstance(error, TransactionAborted) and error.retryable:
         return True
     return any(
-        getattr(each, "sqlstate", None) in RETRYABLE_SQLSTATES or is_outdated(each)
-        for each in causes(error)
+        getattr(cause, "sqlstate", None) in RETRYABLE_SQLSTATES or is_outdated(cause)
+        for cause in causes(error)
     )
 
 
 def is_outdated(error: BaseException) -> bool:
-    """Whether a statement was prepared before a migration, and works when it is prepared anew."""
+    """Return True if a prepared statement predates a schema change and must be prepared again."""
     return getattr(getattr(error, "diag", None), "source_function", None) == _REPLANS
 
 
 def pause_before(attempt: int) -> float:
-    """Seconds to wait before another attempt, with full jitter (AWS, "Exponential Backoff")."""
-    most: float = min(PAUSE_SECONDS_FIRST * 2**attempt, PAUSE_SECONDS_MOST)
-    return random.uniform(0.0, most)
+    """Return the seconds to wait before a retry, with full jitter (AWS, "Exponential Backoff")."""
+    ceiling: float = min(PAUSE_SECONDS_FIRST * 2**attempt, PAUSE_SECONDS_MOST)
+    return random.uniform(0.0, ceiling)
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:
-    """The exception and all that it came from, also inside groups and under SQLAlchemy's."""
+    """Yield an exception and all its causes, including group members and DBAPI errors."""
     seen: set[int] = set()
-    left: list[BaseException | None] = [error]
-    while left:
-        each = left.pop()
-        if each is None or id(each) in seen:
+    pending: list[BaseException | None] = [error]
+    while pending:
+        cause = pending.pop()
+        if cause is None or id(cause) in seen:
             continue
-        seen.add(id(each))
-        yield each
-        left += [each.__cause__, each.__context__]
-        original = getattr(each, "orig", None)  # SQLAlchemy keeps the driver's error there
-        left.append(original if isinstance(original, BaseException) else None)
-        if isinstance(each, BaseExceptionGroup):
-            left += each.exceptions
+        seen.add(id(cause))
+        yield cause
+        pending += [cause.__cause__, cause.__context__]
+        original = getattr(cause, "orig", None)  # SQLAlchemy keeps the driver's error there
+        pending.append(original if isinstance(original, BaseException) else None)
+        if isinstance(cause, BaseExceptionGroup):
+            pending += cause.exceptions
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """How messages call it, which is the same in every process."""
+    """Return a function's name for messages. It is the same in every process."""
     while isinstance(function, functools.partial):
         function = function.func
     return getattr(function, "__qualname__", type(function).__qualname__)
@@ -327,8 +331,8 @@ def name_of(function: Callable[..., Any]) -> str:
 def _kept_as(function: object) -> str | None:
     if inspect.isroutine(function):
         return None
-    packages = (each.__module__.partition(".")[0] for each in type(function).__mro__)
-    return next((_KEPT_AS[each] for each in packages if each in _KEPT_AS), None)
+    packages = (name.__module__.partition(".")[0] for name in type(function).__mro__)
+    return next((_KEPT_AS[name] for name in packages if name in _KEPT_AS), None)
 
 
 def is_coroutine_function(function: Callable[..., Any]) -> bool:

@@ -1,7 +1,7 @@
-"""What of a value counts when it is compared with what another process was given.
+"""Convert values to a canonical form for hashing and comparison across processes.
 
-Fields at their default do not count, so that a new field with a default leaves the calls of before
-as they were. Neither does the order of fields, of keys and of sets.
+Fields at their default value are omitted, so adding a field with a default does not change the form
+of earlier calls. The order of fields, keys and set members is ignored too.
 """
 
 from __future__ import annotations
@@ -18,109 +18,108 @@ encode = msgspec.json.Encoder(order="deterministic", enc_hook=repr).encode
 
 
 class Essence:
-    """`of` a value that can be recorded. The digests in journals of sagas are made of it."""
+    """Converts recordable values to a canonical form. Digests in saga journals depend on it."""
 
     plain = frozenset({str, int, float, bool, type(None), bytes})
-    """Types whose values are taken as they are."""
+    """The types whose values are already canonical."""
 
     def of(self, value: Any) -> Any:
-        """Lists, dicts and plain values, which are equal where the values are."""
-        kind = type(value)
-        if kind in self.plain:
+        """Return nested lists, dicts and scalars that are equal whenever the inputs are equal."""
+        cls = type(value)
+        if cls in self.plain:
             return value
-        record = record_of(kind)  # type: ignore[arg-type]
-        if record is not None:
-            shown = self.fields(record, value)
-            for name, each in shown.items():
-                if type(each) not in self.plain:
-                    shown[name] = self.of(each)
-            shown = self.named(shown)
-            return shown if record.tag is None else [record.tag, shown]
+        layout = record_of(cls)  # type: ignore[arg-type]
+        if layout is not None:
+            entries = self.fields(layout, value)
+            for name, item in entries.items():
+                if type(item) not in self.plain:
+                    entries[name] = self.of(item)
+            entries = self.named(entries)
+            return entries if layout.tag is None else [layout.tag, entries]
         if isinstance(value, dict):
-            shown = {key: self.of(each) for key, each in value.items()}
-            if all(isinstance(key, str) for key in shown):
-                return self.named(shown)
-            return self.in_order(shown.items())
+            entries = {key: self.of(item) for key, item in value.items()}
+            if all(isinstance(key, str) for key in entries):
+                return self.named(entries)
+            return self.in_order(entries.items())
         if isinstance(value, list | tuple):
-            return [self.of(each) for each in value]
+            return [self.of(item) for item in value]
         if isinstance(value, set | frozenset):
-            return self.in_order(self.of(each) for each in value)
+            return self.in_order(self.of(item) for item in value)
         return self.other(value)
 
-    def fields(self, record: Record, value: object) -> dict[str, Any]:
-        """Those that are not at their default."""
-        shown = dict(zip(record.names, record.values(value), strict=False))
-        for name, default in record.defaults:
-            if shown[name] == default:
-                del shown[name]
-        return shown
+    def fields(self, layout: Record, value: object) -> dict[str, Any]:
+        """Return the fields of `value` that differ from their defaults."""
+        entries = dict(zip(layout.names, layout.values(value), strict=False))
+        for name, default in layout.defaults:
+            if entries[name] == default:
+                del entries[name]
+        return entries
 
-    def named(self, shown: dict[str, Any]) -> dict[str, Any]:
-        """What is left of values that have names."""
-        return shown
+    def named(self, entries: dict[str, Any]) -> dict[str, Any]:
+        """Filter the entries of a record or a dict with string keys. A hook for subclasses."""
+        return entries
 
     def in_order(self, parts: Iterable[Any]) -> list[Any]:
-        """The same list for the same parts, however they come."""
+        """Return the parts as a list that does not depend on their order."""
         return sorted(map(encode, parts))
 
     def other(self, value: object) -> object:
-        """Of what is neither plain, nor a record, nor holds others."""
+        """Convert a value that is not plain, a record or a container. A hook for subclasses."""
         return value
 
 
 class Record:
-    """How to take apart the instances of a dataclass, a struct or a model."""
+    """The fields and defaults of a dataclass, a msgspec struct or a pydantic model."""
 
     def __init__(
         self,
         names: Iterable[str],
-        fixed: Iterable[tuple[str, Any]],
-        made: Iterable[tuple[str, Callable[[], Any]]],
+        constant_defaults: Iterable[tuple[str, Any]],
+        default_factories: Iterable[tuple[str, Callable[[], Any]]],
         tag: str | int | None = None,
     ) -> None:
-        """`fixed` are the defaults that are values, `made` those that a function makes."""
         self.names = tuple(names)
-        # Two more, so that it always returns a tuple.
+        # Two extra attributes ensure that the getter always returns a tuple.
         self.values = attrgetter(*self.names, "__class__", "__class__")
-        self.fixed = tuple(fixed)
-        self.made = tuple(made)
+        self.fixed = tuple(constant_defaults)
+        self.made = tuple(default_factories)
         self.tag = tag
 
     @cached_property
     def defaults(self) -> tuple[tuple[str, Any], ...]:
-        """All of them, as they were when they were first needed."""
-        return (*self.fixed, *((name, make()) for name, make in self.made))
+        """All defaults. Each factory is called once, on first access."""
+        return (*self.fixed, *((name, factory()) for name, factory in self.made))
 
 
 @cache
-def record_of(kind: type) -> Record | None:
-    """None for a class whose instances are not taken apart."""
-    if issubclass(kind, msgspec.Struct):
-        tag = kind.__struct_config__.tag
-        return _record(msgspec.structs.fields(kind), msgspec.NODEFAULT, tag)
-    if dataclasses.is_dataclass(kind):
-        return _record(dataclasses.fields(kind), dataclasses.MISSING)
-    models: dict[str, Any] | None = getattr(kind, "model_fields", None)
-    if models is None:
+def record_of(cls: type) -> Record | None:
+    """Return the layout of a class, or None if it is not a record type."""
+    if issubclass(cls, msgspec.Struct):
+        tag = cls.__struct_config__.tag
+        return _record(msgspec.structs.fields(cls), msgspec.NODEFAULT, tag)
+    if dataclasses.is_dataclass(cls):
+        return _record(dataclasses.fields(cls), dataclasses.MISSING)
+    model_fields: dict[str, Any] | None = getattr(cls, "model_fields", None)
+    if model_fields is None:
         return None
-    fixed, made = [], []
-    for name, each in models.items():
-        if each.default_factory is None and not each.is_required():
-            fixed.append((name, each.get_default()))
-        elif not (each.is_required() or getattr(each, "default_factory_takes_validated_data", 0)):
-            made.append((name, each.default_factory))
-    return Record(models, fixed, made)
+    constant_defaults, default_factories = [], []
+    for name, field in model_fields.items():
+        if field.default_factory is None and not field.is_required():
+            constant_defaults.append((name, field.get_default()))
+        elif not (field.is_required() or getattr(field, "default_factory_takes_validated_data", 0)):
+            default_factories.append((name, field.default_factory))
+    return Record(model_fields, constant_defaults, default_factories)
 
 
 def _record(fields: Iterable[Any], missing: object, tag: str | int | None = None) -> Record:
     fields = tuple(fields)
     return Record(
-        [each.name for each in fields],
-        [(each.name, each.default) for each in fields if each.default is not missing],
+        [field.name for field in fields],
+        [(field.name, field.default) for field in fields if field.default is not missing],
         [
-            (each.name, each.default_factory)
-            for each in fields
-            if each.default_factory is not missing
+            (field.name, field.default_factory)
+            for field in fields
+            if field.default_factory is not missing
         ],
         tag,
     )

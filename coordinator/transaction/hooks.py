@@ -1,7 +1,7 @@
-"""What runs around the end of a transaction where its body ran: in its task, or in its thread.
+"""Callbacks that run around the end of a transaction, in the task or thread of its body.
 
-The counterpart of Jakarta's `Synchronization`: `before_commit` for work that is still to be sent,
-`after_end` for whoever has to know the outcome. In a synchronous transaction both are plain calls.
+They correspond to Jakarta's `Synchronization`: `before_commit` sends pending work, and `after_end`
+receives the outcome. In a synchronous transaction both are plain calls.
 """
 
 from __future__ import annotations
@@ -23,27 +23,28 @@ AfterEnd = Callable[[Outcome], Awaitable[None] | None]
 
 
 class Companion(Protocol):
-    """What is opened behind a coordinator and closed before it, as its sagas are."""
+    """A component, such as `Sagas`, that opens after its coordinator and closes before it."""
 
     async def opened(self) -> None:
-        """The coordinator is open. What is raised closes it again."""
+        """Start after the coordinator has opened. An exception closes the coordinator again."""
 
     async def closing(self) -> None:
-        """The coordinator is about to close. Harmless when there was no `opened`."""
+        """Stop before the coordinator closes. Must be safe without a preceding `opened`."""
 
     def died(self, error: BaseException) -> None:
-        """A test has ended the coordinator where it stood: whoever waits gets this error."""
+        """Fail all waiters with `error`, after a test has simulated a crash of the coordinator."""
 
 
 class Hooks:
-    """The calls that wait for one transaction's end, in the order of their registration.
+    """The callbacks of one transaction, in order of registration.
 
-    `doubts` run when the body has returned or raised, and find out whether somebody may have worked
-    outside of the transaction; `unknown` says of whom that is not known, by the name of the doubt.
+    `outside_work_checks` run after the body has returned or raised, and determine whether a called
+    service may have worked outside the transaction. `unknown_outcomes` holds an error for each case
+    that could not be ruled out.
     """
 
     transaction: TransactionId | None = None
-    """Whose end is waited for, for the logs."""
+    """The transaction's id, for log records."""
 
     def __init__(self) -> None:
         self.before_commit: list[BeforeCommit] = []
@@ -54,20 +55,20 @@ class Hooks:
 
     @property
     def handed_out(self) -> HandedOut:
-        """What the transaction's user is to await, which is looked at before the commit."""
+        """The tracker of coroutines that the body must await. It is checked before the commit."""
         if self._handed_out is None:
             self._handed_out = HandedOut()
             self.before_commit.append(self._handed_out.refuse_what_is_left)
         return self._handed_out
 
     async def outside(self) -> OutcomeUnknown | None:
-        """What the caller has to hear of work that may stand whatever the transaction decides."""
-        doubts, self.doubts = self.doubts, []
-        await asyncio.gather(*(doubt() for doubt in doubts))
+        """Return the error to raise if some work may persist regardless of the decision."""
+        checks, self.doubts = self.doubts, []
+        await asyncio.gather(*(check() for check in checks))
         return next(iter(self.unknown.values()), None)
 
     async def run_before_commit(self) -> None:
-        """Run each once, also those that one of them registers; raises what they raise."""
+        """Run each callback once, including those that callbacks register. Exceptions propagate."""
         while self.before_commit:
             result = self.before_commit.pop(0)()
             if result is not None:
@@ -78,11 +79,11 @@ class Hooks:
             self.before_commit.pop(0)()
 
     async def run_after_end(self, outcome: Outcome) -> None:
-        """Run each once. The outcome stands, so that an exception can only be logged.
+        """Run each callback once. The outcome is final, so exceptions are only logged.
 
-        A cancellation ends one of them, and is raised when the others have run.
+        A cancellation interrupts one callback, and is raised after the others have run.
         """
-        stopped: BaseException | None = None
+        interruption: BaseException | None = None
         while self.after_end:
             try:
                 result = self.after_end.pop(0)(outcome)
@@ -91,24 +92,24 @@ class Hooks:
             except Exception as error:
                 self._failed(error)
             except BaseException as error:
-                stopped = error
-        if stopped is not None:
-            raise stopped
+                interruption = error
+        if interruption is not None:
+            raise interruption
 
     def run_after_end_blocking(self, outcome: Outcome) -> None:
-        stopped: BaseException | None = None
+        interruption: BaseException | None = None
         while self.after_end:
             try:
                 self.after_end.pop(0)(outcome)
             except Exception as error:
                 self._failed(error)
             except BaseException as error:  # Ctrl-C
-                stopped = error
-        if stopped is not None:
-            raise stopped
+                interruption = error
+        if interruption is not None:
+            raise interruption
 
     def _failed(self, error: Exception) -> None:
         message = "a call after the end of transaction %s raised %s at %s"
-        kind, place = kind_of(error), raised_at(error)
-        fields: dict[str, Any] = {"transaction": self.transaction, "error": kind, "place": place}
+        kind, location = kind_of(error), raised_at(error)
+        fields: dict[str, Any] = {"transaction": self.transaction, "error": kind, "place": location}
         log_event(logger, logging.ERROR, "call-failed", message, *fields.values(), **fields)

@@ -1,10 +1,10 @@
-"""Idempotency keys: one key commits once, whichever process it comes to.
+"""Idempotency keys: each key commits at most once, across all processes.
 
-A key names its current attempt in the log before that attempt may prepare. The next attempt begins
-only when the former's abort stands recorded, by compare-and-set on the name; within the owner's
-time a second caller waits. A commit takes the key as a claim in the same log write, and the claim
-outlives the record. A saga's step ends its former attempt in the same way. `docs/design.md` section
-4 has the reasons.
+An attempt registers itself under the key in the log before it may prepare. The next attempt
+replaces it by compare-and-set, and only after its abort is recorded. Until the owner's timeout, a
+second caller waits. A commit acquires the key as a claim in the same log write, and the claim
+outlives the record. Saga steps resolve their previous attempts the same way. Section 4 of
+`docs/design.md` gives the reasons.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ POLL_SECONDS_MOST = 0.25
 
 
 def check_key(key: object) -> str:
-    """The key, or `ConfigurationError` saying what a key may be."""
+    """Return `key` if it is a valid idempotency key, or raise `ConfigurationError`."""
     if not isinstance(key, str):
         raise ConfigurationError(
             f"an idempotency key is text, not {type(key).__name__} ({key!r:.80}): convert it, for "
@@ -57,7 +57,7 @@ def check_key(key: object) -> str:
 
 
 def refuse_to_join(key: str | None) -> None:
-    """A key decides about a whole transaction, so a body that has one cannot join another."""
+    """Raise `TransactionError` if a joining call has a key, which needs its own transaction."""
     if key is not None:
         raise TransactionError(
             f"idempotency key {key!r} needs a transaction of its own, but one is running: call it "
@@ -76,12 +76,19 @@ async def end_attempt(
     is_over: Callable[[], Awaitable[bool]] = _at_once,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> Record | None:
-    """Wait until an attempt can change no more; returns its record.
+    """Wait until an attempt's outcome is final.
 
-    None says that the log has forgotten transactions of that age and has none: then the attempt has
-    committed only if it holds its claim. Once `is_over` says so abort is proposed, and what stands
-    is obeyed. A last resource that has not answered is waited for: the sweep asks it. `pause`
-    sleeps so many seconds, and may raise instead.
+    A last resource that has not responded is waited for, since recovery queries it.
+
+    Args:
+        log: The decision log.
+        transaction: The attempt's transaction id.
+        is_over: Returns True once abort should be proposed. A recorded decision takes precedence.
+        pause: Sleeps for the given seconds between polls. May raise to stop waiting.
+
+    Returns:
+        The record, or None if the log has purged transactions of that age. In that case the attempt
+        committed only if it holds its claim.
     """
     seconds = POLL_SECONDS_FIRST
     while True:
@@ -100,11 +107,15 @@ async def end_attempt(
 
 
 async def begin_under(engine: Engine, key: str, timeout: float) -> Driver:
-    """Begin the key's next attempt when its turn has come; `timeout` in seconds from now.
+    """Wait until the key is free, then start a transaction under it.
 
-    Raises `AlreadyDecided` if the key has committed, `TransactionAborted` (retryable) if another
-    attempt had it until the deadline, `LogUnavailable` if the log did not answer until then, and
-    what `engine.begin` raises.
+    `timeout`, in seconds, covers both the wait and the transaction. The errors of `engine.begin`
+    propagate.
+
+    Raises:
+        AlreadyDecided: The key has already committed.
+        TransactionAborted: Another attempt held the key until the deadline. Retryable.
+        LogUnavailable: The log did not respond before the deadline.
     """
     deadline = engine.loop.time() + timeout
     try:
@@ -118,13 +129,13 @@ async def begin_under(engine: Engine, key: str, timeout: float) -> Driver:
 
 
 class _Line:
-    """The callers of this process that want one key: only the first of them asks the log."""
+    """The local callers that use one key. Only the first of them polls the log."""
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
         self.callers = 0
         self.former: TransactionId | None = None
-        """Whose end the first one waits for."""
+        """The transaction that the first caller is waiting for."""
         self.decided: AlreadyDecided | None = None
 
 
@@ -132,34 +143,34 @@ _lines: WeakKeyDictionary[Engine, dict[str, _Line]] = WeakKeyDictionary()
 
 
 async def _begin_in_line(engine: Engine, key: str, timeout: float, deadline: float) -> Driver:
-    lines = _lines.setdefault(engine, {})
-    line = lines.setdefault(check_key(key), _Line())
-    line.callers += 1
+    queues = _lines.setdefault(engine, {})
+    queue = queues.setdefault(check_key(key), _Line())
+    queue.callers += 1
     try:
         try:
             async with asyncio.timeout_at(deadline):
-                await line.turn.acquire()
+                await queue.turn.acquire()
         except TimeoutError:
-            if line.former is None:
+            if queue.former is None:
                 raise
-            raise _in_use(key, line.former) from None
+            raise _in_use(key, queue.former) from None
         try:
-            if line.decided is not None:
-                raise _again(line.decided)
-            return await _begin_in_turn(engine, key, timeout, deadline, line)
+            if queue.decided is not None:
+                raise _again(queue.decided)
+            return await _begin_in_turn(engine, key, timeout, deadline, queue)
         except AlreadyDecided as decided:
-            line.decided = decided
+            queue.decided = decided
             raise
         finally:
-            line.turn.release()
+            queue.turn.release()
     finally:
-        line.callers -= 1
-        if not line.callers:
-            del lines[key]
+        queue.callers -= 1
+        if not queue.callers:
+            del queues[key]
 
 
 def _again(decided: AlreadyDecided) -> AlreadyDecided:
-    """The same for another caller, who adds a traceback of his own."""
+    """Copy the exception, so that each caller gets its own traceback."""
     return AlreadyDecided(
         decided.key,
         transaction_id=decided.transaction_id,
@@ -178,7 +189,7 @@ def _in_use(key: str, transaction: TransactionId) -> TransactionAborted:
 
 
 async def _begin_in_turn(
-    engine: Engine, key: str, timeout: float, deadline: float, line: _Line
+    engine: Engine, key: str, timeout: float, deadline: float, queue: _Line
 ) -> Driver:
     claim, expected = Claim(SPACE, key), None
     while True:
@@ -190,24 +201,24 @@ async def _begin_in_turn(
             subject = (
                 f"idempotency key {key!r} has committed transaction {state.holder}; its record"
             )
-            attachment, asked = split(engine.payloads.decode(state.attachment, subject))
+            attachment, fingerprint = split(engine.payloads.decode(state.attachment, subject))
             raise AlreadyDecided(
                 key,
                 transaction_id=state.holder,
                 outcome=Outcome.COMMITTED,
                 attachment=attachment,
-                asked=asked,
+                asked=fingerprint,
             )
         if state.holder is None and state.attempt == attempt:
-            left = deadline - engine.loop.time()
-            _say(transaction, "attempt", "has its turn under key %r", key)
-            return engine.begin(left, (claim,), transaction)
-        line.former = state.holder or (state.attempt.transaction if state.attempt else None)
+            remaining = deadline - engine.loop.time()
+            _say(transaction, "attempt", "acquired key %r", key)
+            return engine.begin(remaining, (claim,), transaction)
+        queue.former = state.holder or (state.attempt.transaction if state.attempt else None)
         expected = await _Former(engine, key, state, deadline).ended()
 
 
 class _Former:
-    """The attempt that has the key now, waited for and then ended."""
+    """The attempt that currently holds a key, and that the caller must wait for or abort."""
 
     def __init__(self, engine: Engine, key: str, state: KeyState, deadline: float) -> None:
         self._engine = engine
@@ -218,7 +229,7 @@ class _Former:
         self._free_at = self._loop.time() + _seconds_left(state.attempt, engine.clock.now_ms())
 
     async def ended(self) -> TransactionId | None:
-        """Its id once it can commit no more or has; None if there is no name at all."""
+        """Wait until the attempt's outcome is final. Return its id, or None if there is none."""
         attempt = self._state.attempt
         transaction = self._state.holder or (attempt.transaction if attempt is not None else None)
         if transaction is None:
@@ -237,24 +248,24 @@ class _Former:
         return transaction
 
     async def _is_over(self) -> bool:
-        """Its owner's time is over, or its owner dead.
+        """Return True if the attempt has timed out or its owner is dead.
 
-        To be wrong about that, by a clock or about a member, harms only the former attempt.
+        A wrong result, from clock skew or a misjudged member, harms only the previous attempt.
         """
         if self._loop.time() >= self._free_at:
             return True
         attempt, members = self._state.attempt, self._engine.members
         return attempt is not None and attempt.member not in await members.alive(promptly=True)
 
-    async def _sleep(self, transaction: TransactionId, pause: float) -> None:
-        left = self._deadline - self._loop.time()
-        if left <= 0:
+    async def _sleep(self, transaction: TransactionId, delay: float) -> None:
+        remaining = self._deadline - self._loop.time()
+        if remaining <= 0:
             raise _in_use(self._key, transaction)
-        await asyncio.sleep(min(pause, left))
+        await asyncio.sleep(min(delay, remaining))
 
 
-def _say(transaction: TransactionId, what: str, message: str, key: str) -> None:
-    log_transaction(logger, logging.DEBUG, transaction, what, message, key, key=key)
+def _say(transaction: TransactionId, event_name: str, message: str, key: str) -> None:
+    log_transaction(logger, logging.DEBUG, transaction, event_name, message, key, key=key)
 
 
 def _seconds_left(attempt: Attempt | None, now_ms: int) -> float:

@@ -1,4 +1,4 @@
-"""`@coordinator.transactional(lock=...)`: each call of a function runs under the lock it names."""
+"""The `lock=` option of `@coordinator.transactional`, which runs each call under locks."""
 
 from __future__ import annotations
 
@@ -14,20 +14,22 @@ from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHome
 from syncpoint.coordinator.transaction.context import running
 
 MARGIN_SECONDS = 5.0
-"""A lock lasts longer than the transaction in it, so that nobody waits for its time in vain."""
+"""Added to the transaction's timeout to get the lock's TTL, so that the lock outlasts it."""
 
 
 class Locking(msgspec.Struct, frozen=True):
-    """`names` gets the arguments of a call; the locks are taken through the coordinator."""
+    """The locks of a transactional function. `names` maps a call's arguments to lock names."""
 
     coordinator: LockHome
     names: Callable[..., str | Sequence[str]]
 
     @asynccontextmanager
     async def around(self, seconds: float, args: Any, kwargs: Any) -> AsyncIterator[None]:
-        """The block has so many seconds, and may wait as long for the lock.
+        """Hold the call's locks for a block that may take `seconds`, waiting as long for them.
 
-        Raises `LockNotTaken`, and `TransactionAborted` (retryable) if the lock was lost in between.
+        Raises:
+            LockTimeout: The locks were not acquired in time.
+            TransactionAborted: A lock was lost during the block. Retryable.
         """
         with _told():
             async with AsyncLock(self.coordinator, *self._terms(seconds, args, kwargs)):
@@ -35,7 +37,7 @@ class Locking(msgspec.Struct, frozen=True):
 
     @contextmanager
     def around_blocking(self, seconds: float, args: Any, kwargs: Any) -> Iterator[None]:
-        """The same for a thread."""
+        """Hold the call's locks as `hold` does, in a thread."""
         with _told(), BlockingLock(self.coordinator, *self._terms(seconds, args, kwargs)):
             yield
 
@@ -46,16 +48,17 @@ class Locking(msgspec.Struct, frozen=True):
         names = self.names(*args, **kwargs)
         return rules.check_names([names] if isinstance(names, str) else list(names))
 
-    def refuse_to_join(self, what: str, args: Any, kwargs: Any) -> None:
-        """Raise `TransactionError` unless the transaction that runs is under these locks already.
+    def refuse_to_join(self, caller: str, args: Any, kwargs: Any) -> None:
+        """Raise `TransactionError` unless the transaction being joined holds the call's locks.
 
-        They would be free before its commit.
+        Locks acquired now would be released before its commit.
         """
         outer = running()
         held = outer.locked_names if outer is not None else ()
-        if left := set(self._named(args, kwargs)).difference(held):
+        if missing := set(self._named(args, kwargs)).difference(held):
             raise TransactionError(
-                f"{what} needs the lock {min(left)!r} around its transaction, but one is running "
+                f"{caller} needs the lock {min(missing)!r} around its transaction, but one "
+                "is running "
                 "without it: name it at the outer function, or call this one outside, or with "
                 "propagation='requires_new'"
             )
@@ -63,7 +66,7 @@ class Locking(msgspec.Struct, frozen=True):
 
 @contextmanager
 def _told() -> Iterator[None]:
-    """Nobody outside of the function has the lock: to lose it is one more reason to run again."""
+    """Turn `LockLost` into a retryable abort, since a retry acquires the lock again."""
     try:
         yield
     except LockLost as lost:

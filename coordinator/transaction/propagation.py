@@ -1,6 +1,6 @@
-"""How a transactional function relates to the transaction that it is called in.
+"""Propagation: how a transactional function relates to its caller's transaction.
 
-The six kinds and their meanings are those of Jakarta Transactions (`@Transactional.TxType`).
+The six modes are those of Jakarta Transactions (`@Transactional.TxType`).
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 
 class Propagation(StrEnum):
-    """What a call does inside a transaction, and outside one."""
+    """The behavior of a call inside and outside an existing transaction."""
 
     REQUIRED = "required"
-    """Joins; outside, begins."""
+    """Join the current transaction, or start one."""
     REQUIRES_NEW = "requires_new"
-    """Begins one of its own, which ends by itself, while the one outside waits."""
+    """Suspend the current transaction, and start an independent one."""
     MANDATORY = "mandatory"
-    """Joins; outside, raises."""
+    """Join the current transaction, or raise if there is none."""
     SUPPORTS = "supports"
-    """Joins; outside, runs without."""
+    """Join the current transaction, or run without one."""
     NOT_SUPPORTED = "not_supported"
-    """Runs without, while the one outside waits."""
+    """Suspend the current transaction, and run without one."""
     NEVER = "never"
-    """Raises; outside, runs without."""
+    """Run without a transaction, or raise if there is one."""
 
     @classmethod
     def read(cls, value: str) -> Propagation:
-        """The kind of that name; `ConfigurationError` lists them all."""
+        """Return the mode named `value`, or raise `ConfigurationError` that lists all modes."""
         try:
             return cls(value)
         except ValueError:
@@ -40,15 +40,15 @@ class Propagation(StrEnum):
 
 
 class Place(Enum):
-    """Where a call runs."""
+    """The effect of a propagation mode on one call."""
 
     JOINS = "in the transaction that runs"
     BEGINS = "in a transaction of its own"
     WITHOUT = "in no transaction"
 
 
-def place_of(propagation: Propagation, what: str) -> Place:
-    """Where a call of `what` runs just now; raises `TransactionError` where it must not run."""
+def place_of(propagation: Propagation, caller: str) -> Place:
+    """Return the action for a call made now. Raises `TransactionError` if the mode forbids it."""
     inside = running() is not None
     match propagation:
         case Propagation.REQUIRES_NEW:
@@ -62,26 +62,26 @@ def place_of(propagation: Propagation, what: str) -> Place:
         case Propagation.MANDATORY:
             if not inside:
                 raise TransactionError(
-                    f"{what} has the propagation 'mandatory', but no transaction runs: call it "
+                    f"{caller} has the propagation 'mandatory', but no transaction runs: call it "
                     "from a transactional function"
                 )
             return Place.JOINS
         case Propagation.NEVER:
             if inside:
                 raise TransactionError(
-                    f"{what} has the propagation 'never', but it was called in a transaction"
+                    f"{caller} has the propagation 'never', but it was called in a transaction"
                 )
             return Place.WITHOUT
 
 
 def joined(engine: Engine) -> GlobalTransaction:
-    """The transaction that runs, if a call may join it; raises `TransactionError` if not."""
+    """Return the active transaction, or raise `TransactionError` if it cannot be joined."""
     outer = running()
     assert outer is not None
     if outer.is_over:
         raise TransactionError(
-            f"{outer!r} is ending: a function that a stray task calls now can neither join it nor "
-            "begin another in its place"
+            f"{outer!r} is ending: a function called now by a task that outlived its body can "
+            "neither join it nor begin another in its place"
         )
     if not outer.belongs_to(engine):
         raise ConfigurationError(

@@ -1,7 +1,7 @@
-"""Whether a call under a used idempotency key asks for the same as the one that has used it.
+"""Fingerprint calls, to check that a reused idempotency key belongs to the same request.
 
-What counts is what was asked for: arguments that are plain values, or are made of them. Sessions,
-clients and requests of a web framework are none, and neither is what the framework adds by itself.
+Only arguments that are plain values, or are composed of them, are compared. Sessions, clients,
+request objects and arguments injected by a framework are ignored.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from syncpoint.coordinator.transaction.essence import Essence, Record, record_of
 
 TEXT_LENGTH_MOST = 40
 ARGUMENT_LENGTH_MOST = 120
-"""What is longer is kept by its beginning and a digest."""
+"""Longer texts are stored as a prefix and a digest."""
 KEY_LENGTH_MOST = 1024
-"""Keys are shorter, and so are the arguments that they are made of."""
+"""An upper bound on the length of a key, and of an argument that it is derived from."""
 
 _FROM_ELSEWHERE = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
-"""Classes by which frameworks mark parameters that the body of a request says nothing of."""
+"""The classes with which frameworks mark parameters that do not come from the request body."""
 _OTHERS = re.compile(r"[\W_]+")
 _SECRET = re.compile(
     r"passw|passphrase|pwd|secret|token|credential|authori[sz]ation|cookie|card|cvv|cvc|iban"
@@ -51,16 +51,16 @@ _SECRET = re.compile(
 )
 _PASSWORD_IN_URL = re.compile(r"(://[^/?#@:\s]*:)[^/?#@\s]+@")
 _SENDING_SECONDS = 60
-"""A time is taken for that of the call if it is so much older at most."""
+"""A timestamp at most this much older than the call is treated as the call's send time."""
 _OF_ROWS = ("_meta", "_mapping")
-"""Classes of Django and SQLAlchemy have it; a row may have been changed by the first call."""
+"""Attributes of Django and SQLAlchemy row classes. The first call may have changed the row."""
 _OF_DELIVERY = frozenset(
     {
         *("ApproximateReceiveCount", "ReceiptHandle", "receiptHandle"),
         *("deliveryAttempt", "delivery_attempt"),
     }
 )
-"""What queues (SQS, Pub/Sub) write into a message anew each time that they deliver it."""
+"""The message fields that queues (SQS, Pub/Sub) change on every delivery."""
 _LEAVES = frozenset({str, int, float, Decimal})
 _DRAWN = (date, time, UUID)
 _AS_TEXT = (date, time, timedelta, UUID, PurePath, IPv4Address, IPv6Address, Fraction, complex)
@@ -68,7 +68,7 @@ _encode = msgspec.json.Encoder(order="deterministic", decimal_format="number").e
 
 
 class Repeats:
-    """The calls of one function, which messages call `name`. Made where it is decorated."""
+    """Fingerprints and compares the calls of one function. `name` identifies it in messages."""
 
     def __init__(
         self, function: Callable[..., Any], name: str, not_compared: Collection[str] = ()
@@ -83,64 +83,70 @@ class Repeats:
             function = function.func
         self._function = function
         known = {name for signature in self._signatures for name in signature.parameters}
-        for each in not_compared:
-            if each not in known:
+        for excluded in not_compared:
+            if excluded not in known:
                 raise ConfigurationError(
-                    f"{name} has no parameter {each!r}, which not_compared names: "
-                    f"{did_you_mean(str(each), sorted(known))}"
+                    f"{name} has no parameter {excluded!r}, which not_compared names: "
+                    f"{did_you_mean(str(excluded), sorted(known))}"
                 )
 
     def asked(self, key: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Asked:
-        """The call as it is kept; what cannot be compared stands there as nothing."""
+        """Return the fingerprint of a call. An argument that cannot be compared has empty text."""
         given = self._given((*self._args, *args), {**self._kwargs, **kwargs})
-        arguments, counts, letters = {}, self._counts, _letters(key)
+        arguments, compared, normalized_key = {}, self._counts, _letters(key)
         nulls = {}
         for name, value in given.items():
-            if name in counts:
-                is_key = letters and isinstance(value, str) and _letters(value) == letters
+            if name in compared:
+                is_key = (
+                    normalized_key and isinstance(value, str) and _letters(value) == normalized_key
+                )
                 text = THE_KEY if is_key else _text(name, value)
-                if not text or text != counts[name]:
+                if not text or text != compared[name]:
                     arguments[name] = text
                 if text and (models := list(_explicit_nulls(value))):
                     paths = sorted(path for model in models for path in model)
                     nulls[name] = blake2b(_encode(paths), digest_size=6).hexdigest()
         return Asked(self._name, arguments, nulls)
 
-    def refuse_another(self, decided: AlreadyDecided, now: Asked) -> None:
-        """Raise `AnotherRequest` if the key was used for something else than is asked for now.
+    def refuse_another(self, decided: AlreadyDecided, current: Asked) -> None:
+        """Raise `IdempotencyKeyConflict` if the key was used for a different request.
 
-        Nothing is known of what keys were used for by blocks, and by programs of before.
+        Keys used by `transaction()` blocks or by older releases have no fingerprint, and pass.
         """
-        former = decided.asked
-        if former is None:
+        previous = decided.asked
+        if previous is None:
             return
         key, transaction = decided.key, decided.transaction_id
-        if former.function != now.function:
+        if previous.function != current.function:
             raise AnotherRequest(
                 f"{self._name} was called with idempotency key {key!r}, under which another "
-                f"function, {former}, has committed transaction {transaction}, or this one when it "
+                f"function, {previous}, has committed transaction {transaction}, or this "
+                "one when it "
                 "had another name: begin each key with the name of the operation",
                 key=key,
                 transaction_id=transaction,
             ) from decided
         times = id_time_ms(transaction) / 1000, time_now()
-        given, again = former.arguments, now.arguments
-        others = [
+        previous_arguments, current_arguments = previous.arguments, current.arguments
+        differing = [
             name
-            for name in self._others(given, again)
-            if not (name in given and name in again)
-            or not _differ_in_time(_read(given[name]), _read(again[name]), times)
+            for name in self._others(previous_arguments, current_arguments)
+            if not (name in previous_arguments and name in current_arguments)
+            or not _differ_in_time(
+                _read(previous_arguments[name]), _read(current_arguments[name]), times
+            )
         ]
-        others += [
+        differing += [
             name
-            for name, digest in now.nulls.items()
-            if former.nulls.get(name, digest) != digest and name not in others
+            for name, digest in current.nulls.items()
+            if previous.nulls.get(name, digest) != digest and name not in differing
         ]
-        if others:
-            differ = f"{', '.join(others)} {'differs' if len(others) == 1 else 'differ'}"
+        if differing:
+            differ = f"{', '.join(differing)} {'differs' if len(differing) == 1 else 'differ'}"
             raise AnotherRequest(
-                f"idempotency key {key!r} was used for another request: {former} has committed "
-                f"transaction {transaction}, and {now} was not begun. Give each request a key of "
+                f"idempotency key {key!r} was used for another request: {previous} has committed "
+                f"transaction {transaction}, and {current} was not begun. Give each "
+                "request a key of "
                 "its own. If repeats of one request may differ, for instance in the time of "
                 "sending, name those parameters in @transactional(not_compared=[...]); here "
                 f"{differ}",
@@ -148,29 +154,30 @@ class Repeats:
                 transaction_id=transaction,
             ) from decided
 
-    def _others(self, former: dict[str, str], now: dict[str, str]) -> list[str]:
-        """The parameters by which two calls differ, also where the function was changed since.
+    def _others(self, previous: dict[str, str], current: dict[str, str]) -> list[str]:
+        """Return the parameters in which two calls differ, allowing for a changed signature.
 
-        A parameter that was renamed has the same value under another name, and one that is new and
-        has no default was not asked for before.
+        A renamed parameter matches if its value is the same. A new parameter without a default is
+        ignored, because the first call could not have passed it.
         """
         known = (*self._counts, *self._not_compared)
-        gone = [text for name, text in former.items() if name not in known]
-        others = [
+        removed = [text for name, text in previous.items() if name not in known]
+        differing = [
             name
-            for name, text in former.items()
-            if name not in now and self._counts.get(name, text) != text  # not today's default
+            for name, text in previous.items()
+            if name not in current
+            and self._counts.get(name, text) != text  # not the current default
         ]
         new = []
-        for name, text in now.items():
-            if name in former:
-                if text and former[name] != text:
-                    others.append(name)
-            elif text in gone:
-                gone.remove(text)
+        for name, text in current.items():
+            if name in previous:
+                if text and previous[name] != text:
+                    differing.append(name)
+            elif text in removed:
+                removed.remove(text)
             elif text:
                 new.append(name)
-        return others + [name for name in new if gone or self._counts[name] is not None]
+        return differing + [name for name in new if removed or self._counts[name] is not None]
 
     def _given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         for signature in self._signatures:
@@ -182,44 +189,46 @@ class Repeats:
 
     @functools.cached_property
     def _signatures(self) -> list[inspect.Signature]:
-        """As the function says that it is called, and as it is, if something is wrapped around."""
+        """The function's declared signature, then that of its outermost wrapper."""
         lenient: dict[str, Any] = {}
         if sys.version_info >= (3, 14):
             import annotationlib
 
             lenient = {"annotation_format": annotationlib.Format.FORWARDREF}
-        found = []
+        signatures = []
         for follow in (True, False):
             try:
-                found.append(inspect.signature(self._function, follow_wrapped=follow, **lenient))
-            except (TypeError, ValueError):  # of some that are not written in Python
+                signatures.append(
+                    inspect.signature(self._function, follow_wrapped=follow, **lenient)
+                )
+            except (TypeError, ValueError):  # some built-in functions have none
                 continue
-        return found
+        return signatures
 
     @functools.cached_property
     def _counts(self) -> dict[str, str | None]:
-        """The parameters that count, with their defaults as text; None for those without one."""
-        counts: dict[str, str | None] = {}
+        """The compared parameters, each with its default as text, or None if it has none."""
+        compared: dict[str, str | None] = {}
         for signature in self._signatures:
             for position, (name, parameter) in enumerate(signature.parameters.items()):
                 is_self = position == 0 and name in ("self", "cls")
                 if not (is_self or name in self._not_compared or self._is_added(parameter)):
-                    counts.setdefault(name, _default(parameter))
-        return counts
+                    compared.setdefault(name, _default(parameter))
+        return compared
 
     def _is_added(self, parameter: inspect.Parameter) -> bool:
-        """A framework adds it: `Depends()`, `Header()`."""
+        """Return True if a framework injects the parameter, as with `Depends()` or `Header()`."""
         annotation = parameter.annotation
         if isinstance(annotation, str):
-            known = getattr(inspect.unwrap(self._function), "__globals__", {})
-            alone: Any = SimpleNamespace(__annotations__={"it": annotation})
+            namespace = getattr(inspect.unwrap(self._function), "__globals__", {})
+            holder: Any = SimpleNamespace(__annotations__={"it": annotation})
             try:
-                annotation = get_type_hints(alone, known, include_extras=True)["it"]
+                annotation = get_type_hints(holder, namespace, include_extras=True)["it"]
             except Exception:  # it may name what only type checkers import
                 annotation = None
         annotation = getattr(annotation, "__value__", annotation)
-        marks = (parameter.default, *getattr(annotation, "__metadata__", ()))
-        return any(type(each).__name__ in _FROM_ELSEWHERE for each in marks)
+        markers = (parameter.default, *getattr(annotation, "__metadata__", ()))
+        return any(type(marker).__name__ in _FROM_ELSEWHERE for marker in markers)
 
 
 def _default(parameter: inspect.Parameter) -> str | None:
@@ -234,12 +243,12 @@ def _default(parameter: inspect.Parameter) -> str | None:
 
 
 def _letters(text: str) -> str:
-    """By which an argument is known of which the key was made, perhaps written in another way."""
+    """Strip case and punctuation, to recognize an argument that the key was derived from."""
     return _OTHERS.sub("", text[:KEY_LENGTH_MOST]).casefold()
 
 
 def _text(name: str, value: object) -> str:
-    """The value shortly, the same for equal ones; empty for what cannot be compared."""
+    """Return a short canonical text for an argument, or empty if it cannot be compared."""
     try:
         plain = _plain.of(value)
         if plain is None and value is not None:
@@ -247,7 +256,7 @@ def _text(name: str, value: object) -> str:
         if _is_secret(name):
             plain = _hidden(plain)
         text = _encode(plain).decode()
-    except Exception:  # code of others reads it, and may fail in any way
+    except Exception:  # conversion runs user code, which may raise anything
         return ""
     return _cut(text, ARGUMENT_LENGTH_MOST)
 
@@ -277,47 +286,50 @@ def _is_secret(name: str) -> bool:
 
 
 def _read(text: str) -> Any:
-    """What of an argument can be read again: the text itself if it was cut."""
+    """Decode an argument's JSON text, or return the text itself if it was truncated."""
     try:
         return msgspec.json.decode(text)
     except msgspec.MsgspecError:
         return text
 
 
-def _differ_in_time(former: Any, now: Any, times: tuple[float, float]) -> bool:
-    """Whether two arguments are the same but for the times at which the two calls were made."""
-    if isinstance(former, dict) and isinstance(now, dict):
-        return former.keys() == now.keys() and all(
-            _differ_in_time(former[name], now[name], times) for name in now
+def _differ_in_time(previous: Any, current: Any, times: tuple[float, float]) -> bool:
+    """Return True if two arguments are equal apart from the send times of their calls."""
+    if isinstance(previous, dict) and isinstance(current, dict):
+        return previous.keys() == current.keys() and all(
+            _differ_in_time(previous[name], current[name], times) for name in current
         )
-    if isinstance(former, list) and isinstance(now, list):
-        return len(former) == len(now) and all(
-            _differ_in_time(*each, times) for each in zip(former, now, strict=True)
+    if isinstance(previous, list) and isinstance(current, list):
+        return len(previous) == len(current) and all(
+            _differ_in_time(*pair, times) for pair in zip(previous, current, strict=True)
         )
-    return former == now or (_is_time(former, times[0]) and _is_time(now, times[1]))
+    return previous == current or (_is_time(previous, times[0]) and _is_time(current, times[1]))
 
 
-def _is_time(given: Any, called: float) -> bool:
-    """In seconds since the epoch, or as text, which may tell a local time without saying so."""
+def _is_time(value: Any, call_time: float) -> bool:
+    """Return True if `value`, in Unix seconds or as ISO text, is just before `call_time`.
+
+    Text without a time zone may be local time or UTC.
+    """
     try:
-        if isinstance(given, str):
-            moment = datetime.fromisoformat(given)
-            times = [moment.timestamp(), moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()]
+        if isinstance(value, str):
+            parsed = datetime.fromisoformat(value)
+            times = [parsed.timestamp(), parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()]
         else:
-            times = [float(given)]
+            times = [float(value)]
     except (TypeError, ValueError, OverflowError):
         return False
-    return any(-1 <= called - each <= _SENDING_SECONDS for each in times)
+    return any(-1 <= call_time - timestamp <= _SENDING_SECONDS for timestamp in times)
 
 
-def _cut(text: str, most: int) -> str:
-    if len(text) <= most:
+def _cut(text: str, max_length: int) -> str:
+    if len(text) <= max_length:
         return text
-    return f"{text[: most // 2]}…{blake2b(text.encode(), digest_size=6).hexdigest()}"
+    return f"{text[: max_length // 2]}…{blake2b(text.encode(), digest_size=6).hexdigest()}"
 
 
 def _hidden(plain: object) -> str:
-    """Enough to tell two apart, and too little to find it out."""
+    """Return a digest that distinguishes most secrets, but is too short to reveal them."""
     return f"…{blake2b(_encode(plain), digest_size=2).hexdigest()}"
 
 
@@ -329,7 +341,7 @@ def _is_mapped_by_sqlalchemy(cls: type) -> bool:
 
 
 class _Plain(Essence):
-    """What an argument asks for: None stands for nothing, and for what is no plain value."""
+    """Canonicalizes call arguments. Values that cannot be compared become None."""
 
     plain = frozenset({bool, type(None)})
 
@@ -337,31 +349,31 @@ class _Plain(Essence):
         if type(value) in _LEAVES:
             return self.other(value)
         if _is_mapped_by_sqlalchemy(type(value)):
-            return None  # an object of SQLAlchemy may ask its database for its attributes
-        if type(value).__name__ == "ConsumerRecord":  # a message of Kafka may have been sent twice
+            return None  # reading its attributes may query the database
+        if type(value).__name__ == "ConsumerRecord":  # a resent Kafka message has a new offset
             return [self.of(value.key), self.of(value.value)]
         return super().of(value)
 
-    def fields(self, record: Record, value: object) -> dict[str, Any]:
-        shown = dict(zip(record.names, record.values(value), strict=False))
-        given = getattr(value, "model_fields_set", shown)  # a model knows what it was given
-        for name, default in record.fixed:
-            if shown[name] == default:
-                del shown[name]
-        for name, make in record.made:
-            if name in given and self.of(shown[name]) is not None:
-                is_known = given is not shown
-                if shown[name] != make() and (is_known or not _is_drawn(make)):
+    def fields(self, layout: Record, value: object) -> dict[str, Any]:
+        entries = dict(zip(layout.names, layout.values(value), strict=False))
+        given = getattr(value, "model_fields_set", entries)  # pydantic tracks which fields were set
+        for name, default in layout.fixed:
+            if entries[name] == default:
+                del entries[name]
+        for name, factory in layout.made:
+            if name in given and self.of(entries[name]) is not None:
+                is_known = given is not entries
+                if entries[name] != factory() and (is_known or not _is_drawn(factory)):
                     continue
-            del shown[name]
-        extra = getattr(value, "model_extra", None) if given is not shown else None
-        return {name: each for name, each in shown.items() if name in given} | (extra or {})
+            del entries[name]
+        extra = getattr(value, "model_extra", None) if given is not entries else None
+        return {name: item for name, item in entries.items() if name in given} | (extra or {})
 
-    def named(self, shown: dict[str, Any]) -> dict[str, Any]:
+    def named(self, entries: dict[str, Any]) -> dict[str, Any]:
         return {
-            name: _hidden(each) if _is_secret(name) else each
-            for name, each in shown.items()
-            if each is not None and name not in _OF_DELIVERY
+            name: _hidden(item) if _is_secret(name) else item
+            for name, item in entries.items()
+            if item is not None and name not in _OF_DELIVERY
         }
 
     def in_order(self, parts: Iterable[Any]) -> list[Any]:
@@ -375,7 +387,7 @@ class _Plain(Essence):
             text = str(value)
             if "://" in text:
                 text = _PASSWORD_IN_URL.sub(r"\1…@", text)
-            if not text.isascii():  # it may hold half of a character
+            if not text.isascii():  # it may contain a lone surrogate
                 text = text.encode(errors="backslashreplace").decode()
             return _cut(text, TEXT_LENGTH_MOST)
         if isinstance(value, int | float | Decimal):
@@ -389,27 +401,29 @@ class _Plain(Essence):
         attributes = getattr(type(value), "__attrs_attrs__", None)
         if attributes is None:
             return self.by_equality(value)
-        return self.named({each.name: self.of(getattr(value, each.name)) for each in attributes})
+        return self.named(
+            {attribute.name: self.of(getattr(value, attribute.name)) for attribute in attributes}
+        )
 
     def by_equality(self, value: Any) -> object:
-        """Of any other class: what is equal to others by what it holds, as clients never are."""
-        kind: Any = type(value)
-        if kind.__eq__ is object.__eq__ or any(hasattr(kind, each) for each in _OF_ROWS):
+        """Convert an object that has value equality. Return None for others, such as clients."""
+        cls: Any = type(value)
+        if cls.__eq__ is object.__eq__ or any(hasattr(cls, item) for item in _OF_ROWS):
             return None
-        if hasattr(kind, "DESCRIPTOR"):  # a message of Protocol Buffers
+        if hasattr(cls, "DESCRIPTOR"):  # a Protocol Buffers message
             return _cut(str(value), 0)
         if not isinstance(value, Hashable):
-            held = getattr(value, "__dict__", {}).items()
-            return self.of({name: each for name, each in held if name[0] != "_"}) or None
+            attributes = getattr(value, "__dict__", {}).items()
+            return self.of({name: item for name, item in attributes if name[0] != "_"}) or None
         text = str(value)
-        return None if "<" in text else self.of(text)  # some say where they are, not what they hold
+        return None if "<" in text else self.of(text)  # "<...>" usually holds a memory address
 
 
 _plain = _Plain()
 
 
 def _number(value: float | Decimal) -> object:
-    """One form for 5, 5.0 and Decimal("5.00")."""
+    """Return the same value for equal numbers, such as 5, 5.0 and Decimal("5.00")."""
     if type(value) is int:
         return value
     exact = Decimal(float.__repr__(value) if isinstance(value, float) else value)
@@ -418,12 +432,12 @@ def _number(value: float | Decimal) -> object:
     if abs(exact.adjusted()) < 30 and exact == exact.to_integral_value():
         return int(exact)
     sign, digits, exponent = exact.as_tuple()
-    left = "".join(map(str, digits)).rstrip("0")
-    return Decimal(f"{'-' * sign}{left}e{int(exponent) + len(digits) - len(left)}")
+    significant = "".join(map(str, digits)).rstrip("0")
+    return Decimal(f"{'-' * sign}{significant}e{int(exponent) + len(digits) - len(significant)}")
 
 
 @functools.cache
-def _is_drawn(make: Callable[[], Any]) -> bool:
-    """A field that was left out has another value each time, such as the time or a random id."""
-    first = make()
-    return isinstance(first, _DRAWN) or first != make()
+def _is_drawn(factory: Callable[[], Any]) -> bool:
+    """Return True if a default factory yields changing values, such as times or random ids."""
+    first = factory()
+    return isinstance(first, _DRAWN) or first != factory()

@@ -1,8 +1,8 @@
-"""What a transactional function returned, recorded under its key for those who repeat the call.
+"""Encoding of a transactional function's result, recorded under its key for repeated calls.
 
-It is encoded by the function's return annotation. What a repeat could not be given aborts
-the first call already. Blanks behind the JSON stand for the function, lest another one take it for
-its own.
+The return annotation determines the encoding. A result that a repeated call could not decode aborts
+the first call. Trailing whitespace after the JSON identifies the function, so that no other
+function mistakes the result for its own.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _DECORATORS = (
 
 
 class Results:
-    """The results of one function, which messages call `name`. Made where it is decorated."""
+    """Encodes and decodes the results of one function. `name` identifies it in messages."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
@@ -38,7 +38,7 @@ class Results:
         self._local_names = names_where_it_is_defined(_DECORATORS)
 
     def encode(self, result: object) -> bytes:
-        """A result as bytes; raises `TransactionError` for what cannot be recorded."""
+        """Encode a result. Raises `TransactionError` if it cannot be recorded."""
         try:
             data = self._codec.encode(result, allow_conversion=False).data
         except CodecError as error:
@@ -54,11 +54,11 @@ class Results:
         return data + self._mark
 
     def may_be_in(self, data: bytes) -> bool:
-        """False for what another function has recorded."""
+        """Return False if a different function recorded `data`."""
         return data.endswith(self._mark)
 
     def decode(self, data: bytes) -> Any:
-        """The result again; raises `TransactionError` if it does not fit the annotation."""
+        """Decode a result. Raises `TransactionError` if it does not match the annotation."""
         try:
             return self._codec.decode(data, ignore_unknown=True)
         except CodecError as error:
@@ -68,7 +68,7 @@ class Results:
 
     @functools.cached_property
     def _codec(self) -> Codec:
-        """Reads the return annotation alone: parameters may name what only checkers import."""
+        """The codec for the return annotation. Parameter annotations may not be resolvable."""
         function: Any = inspect.unwrap(self._function)
         while isinstance(function, functools.partial):
             function = inspect.unwrap(function.func)
@@ -76,9 +76,9 @@ class Results:
             function = type(function).__call__
         annotation = getattr(function, "__annotations__", {}).get("return", Any)
         returns = SimpleNamespace(__annotations__={"return": annotation})
-        known = getattr(function, "__globals__", {})
+        namespace = getattr(function, "__globals__", {})
         try:
-            codec = Codec(get_type_hints(returns, known, self._local_names)["return"])
+            codec = Codec(get_type_hints(returns, namespace, self._local_names)["return"])
         except NameError as error:
             raise ConfigurationError(
                 f"the result of {self._name} cannot be recorded, since its annotation cannot be "
@@ -95,9 +95,10 @@ class Results:
 
 
 def names_where_it_is_defined(decorators: str | tuple[str, ...]) -> dict[str, Any]:
-    """The local names of the code with the decorator: functions are defined in functions too.
+    """Return the local names where a decorator is applied, to resolve local types in annotations.
 
-    `decorators` is how the modules begin by which the decorator came here.
+    `decorators` holds the prefixes of the modules that implement the decorator. Their frames are
+    skipped.
     """
     frame = sys._getframe(1)
     while frame.f_back is not None:

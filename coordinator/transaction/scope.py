@@ -1,7 +1,7 @@
-"""Begins and ends a transaction around a body of code, on an event loop or in a thread.
+"""The context managers that start and finish a transaction, on an event loop or in a thread.
 
-Returning commits; an exception aborts, and is raised unchanged. A nested body joins the transaction
-around it, which cannot commit any more once the nested body has raised.
+Leaving the block normally commits. An exception aborts, and propagates unchanged. A nested block
+joins the outer transaction, which becomes rollback-only if the nested block raises.
 """
 
 from __future__ import annotations
@@ -43,10 +43,14 @@ logger = logging.getLogger("syncpoint.transactional")
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """How a body is to run: `timeout` in seconds, `key` None or an idempotency key.
+    """The options for one transaction.
 
-    `asked` is what is asked for under the key, if it is the call of a function. `claims` are taken
-    with the commit. `transaction` is an id that was drawn, and named, before.
+    Attributes:
+        timeout: In seconds.
+        key: An idempotency key, if any.
+        fingerprint: The call made under `key`, for a decorated function.
+        claims: Claims to acquire with the commit.
+        transaction: An id that was already generated and registered, if any.
     """
 
     timeout: float
@@ -56,11 +60,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     claims: tuple[Claim, ...] = ()
     transaction: TransactionId | None = None
     what: str = "the block"
-    """How messages name the body."""
+    """The name of the block or function in messages."""
 
 
 class Scope:
-    """`async with coordinator.transaction() as txn`: begins or joins, then ends what it began."""
+    """The context manager of `coordinator.transaction()`: starts a transaction or joins one."""
 
     def __init__(self, engine: Callable[[], Engine], options: Options) -> None:
         self._engine = engine
@@ -72,12 +76,12 @@ class Scope:
     async def __aenter__(self) -> GlobalTransaction:
         _refuse_a_second(self._transaction)
         options = self._options
-        place = place_of(options.propagation, options.what)
+        action = place_of(options.propagation, options.what)
         outer = running()
         if outer is not None:
             outer.refuse_unless_of(options.what, blocking=False)
         engine = self._engine()
-        if place is Place.JOINS:
+        if action is Place.JOINS:
             keys.refuse_to_join(options.key)
             self._transaction = joined(engine)
             return self._transaction
@@ -86,22 +90,22 @@ class Scope:
         self._token = enter(transaction)
         self._timer = timer = asyncio.Timeout(None)
         await timer.__aenter__()
-        alarm = alarm_of(transaction.loop)
-        alarm.set(timer, transaction.deadline, partial(self._look_then_cut, transaction))
+        timers = alarm_of(transaction.loop)
+        timers.set(timer, transaction.deadline, partial(self._look_then_cut, transaction))
         return transaction
 
     def _look_then_cut(self, transaction: GlobalTransaction) -> None:
-        """The deadline has passed: what the body waits for is seen before it is cut."""
+        """Handle the deadline: record what the body is waiting for, then cancel it."""
 
-        def cut(_: object) -> None:
-            if self._timer is not None:  # else it has just ended by itself
+        def cancel(_: object) -> None:
+            if self._timer is not None:  # otherwise the body has just finished
                 self._timer.reschedule(transaction.deadline)
 
-        transaction.look_for_waits().add_done_callback(cut)
+        transaction.look_for_waits().add_done_callback(cancel)
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -110,12 +114,12 @@ class Scope:
         if token is None or self._timer is None:
             _leave_joined(transaction, error)
             return
-        flushed: BaseException | None = None
+        hook_error: BaseException | None = None
         if transaction.hooks.before_commit and error is None and not transaction.is_doomed:
             try:
                 await transaction.hooks.run_before_commit()
             except BaseException as raised:
-                error = flushed = raised
+                error = hook_error = raised
         leave(token)
         _say_if_closed(transaction, error)
         timer, self._timer = self._timer, None
@@ -129,34 +133,34 @@ class Scope:
         finally:
             if transaction.hooks.after_end:
                 await transaction.hooks.run_after_end(transaction.outcome)
-        if flushed is not None:
-            raise flushed
+        if hook_error is not None:
+            raise hook_error
 
     if not TYPE_CHECKING:
         __enter__ = __exit__ = refuse_block(
-            "write `async with coordinator.transaction():`, or `with coordinator.blocking."
-            "transaction():` in an ordinary function"
+            "write `async with coordinator.transaction():`, or `with "
+            "coordinator.blocking.transaction():` in a synchronous function"
         )
 
 
 class LoopHost(Protocol):
-    """What a synchronous scope needs of the coordinator: its loop, its engine on that loop."""
+    """A synchronous scope's access to the coordinator's event loop and engine."""
 
     def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = STILL_SECONDS) -> _T:
-        """Run a coroutine on the coordinator's loop and wait; opens the coordinator if need be.
+        """Run a coroutine on the coordinator's loop and wait, opening the coordinator if needed.
 
-        Raises `LoopStandsStill` if that loop does nothing at all for so many seconds.
+        Raises `TransactionError` if that loop is unresponsive for `seconds`.
         """
 
     def engine(self) -> Engine:
-        """The engine; called on the loop."""
+        """Return the engine. Called on the coordinator's loop."""
 
 
 class BlockingScope:
-    """`with coordinator.blocking.transaction() as txn`: the same for a thread without a loop."""
+    """The context manager of `coordinator.blocking.transaction()`, for threads without a loop."""
 
-    def __init__(self, home: LoopHost, options: Options) -> None:
-        self._home = home
+    def __init__(self, host: LoopHost, options: Options) -> None:
+        self._home = host
         self._options = options
         self._transaction: GlobalTransaction | None = None
         self._token: Token[GlobalTransaction | None] | None = None
@@ -165,16 +169,16 @@ class BlockingScope:
         _refuse_a_second(self._transaction)
         options = self._options
         refuse_on_a_running_loop(options.what)
-        place = place_of(options.propagation, options.what)
+        action = place_of(options.propagation, options.what)
         outer = running()
         if outer is not None:
             outer.refuse_unless_of(options.what, blocking=True)
-        if place is Place.JOINS:
+        if action is Place.JOINS:
             keys.refuse_to_join(options.key)
             self._transaction = joined(self._home.engine())
             return self._transaction
-        patience = options.timeout + GRACE_SECONDS
-        transaction = self._transaction = self._home.run(self._begin(waiting()), patience)
+        stall_timeout = options.timeout + GRACE_SECONDS
+        transaction = self._transaction = self._home.run(self._begin(waiting()), stall_timeout)
         transaction._thread = threading.get_ident()
         self._token = enter(transaction)
         return transaction
@@ -187,7 +191,7 @@ class BlockingScope:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -196,27 +200,27 @@ class BlockingScope:
         if token is None:
             _leave_joined(transaction, error)
             return
-        flushed: BaseException | None = None
+        hook_error: BaseException | None = None
         if error is None and not transaction.is_doomed:
             try:
                 transaction.hooks.run_before_commit_blocking()
             except BaseException as raised:
-                error = flushed = raised
+                error = hook_error = raised
         leave(token)
         _say_if_closed(transaction, error)
         try:
             transaction.run(_conclude(transaction, error))
-        except LoopStandsStill as still:
-            if error is None:  # else nothing has proposed a commit
-                raise _out_of_sight(transaction, still) from None
+        except LoopStandsStill as stalled:
+            if error is None:  # otherwise no commit was proposed
+                raise _out_of_sight(transaction, stalled) from None
         except KeyboardInterrupt as interrupted:
             transaction.loop.call_soon_threadsafe(transaction.let_id_out)
             transaction.note_outcome(interrupted)
             raise
         finally:
             transaction.hooks.run_after_end_blocking(transaction.outcome)
-        if flushed is not None:
-            raise flushed
+        if hook_error is not None:
+            raise hook_error
 
     if not TYPE_CHECKING:
         __aenter__ = __aexit__ = refuse_block(
@@ -225,21 +229,22 @@ class BlockingScope:
         )
 
 
-def _out_of_sight(transaction: GlobalTransaction, still: LoopStandsStill) -> OutcomeUnknown:
-    """What a thread is told that cannot wait for the outcome any longer."""
+def _out_of_sight(transaction: GlobalTransaction, stalled: LoopStandsStill) -> OutcomeUnknown:
+    """Publish the id, and return the error for a thread that can no longer await the outcome."""
     transaction.loop.call_soon_threadsafe(transaction.let_id_out)
     core = transaction._driver.core
     recorded = core.phase is not Phase.ONE_PHASE
-    return OutcomeUnknown(str(still), transaction_id=core.id, recorded=recorded)
+    return OutcomeUnknown(str(stalled), transaction_id=core.id, recorded=recorded)
 
 
 async def begin(
     engine: Engine, options: Options, *, outer: GlobalTransaction | None, blocking: bool
 ) -> GlobalTransaction:
-    """Begin on the engine's loop; under a key only when it is this call's turn.
+    """Start a transaction on the engine's loop, first waiting for its idempotency key, if any.
 
-    Raises `TransactionAborted` (retryable) where the process is drained, but for what belongs to
-    work that was begun before, and `LockLost` where a lock around it is known to be lost.
+    Raises:
+        TransactionAborted: The process is drained, and this is not part of earlier work. Retryable.
+        LockLost: A lock held around the transaction is known to be lost.
     """
     if outer is None:
         engine.duty.refuse_new_work(options.what)
@@ -257,10 +262,10 @@ async def begin(
 
 
 async def _conclude(transaction: GlobalTransaction, error: BaseException | None) -> None:
-    """End it; where work may stand outside of it, the caller hears of that before all else."""
+    """Finish the transaction. Possible work outside it takes precedence over other errors."""
     hooks = transaction.hooks
-    is_told = isinstance(error, Exception | None) or transaction.expired
-    if not (is_told and (hooks.doubts or hooks.unknown)):
+    is_reportable = isinstance(error, Exception | None) or transaction.expired
+    if not (is_reportable and (hooks.doubts or hooks.unknown)):
         await transaction.conclude(error)
         return
     unknown = await hooks.outside()
@@ -271,9 +276,9 @@ async def _conclude(transaction: GlobalTransaction, error: BaseException | None)
             raise unknown from None
         raise
     if unknown is not None and unknown is not error:
-        # What the body made of it may say that another attempt is safe.
-        has_seen = error is not None and unknown in (error.__cause__, error.__context__)
-        raise unknown from (None if has_seen else error)
+        # The body's own exception may wrongly suggest that a retry is safe.
+        is_chained = error is not None and unknown in (error.__cause__, error.__context__)
+        raise unknown from (None if is_chained else error)
 
 
 def _entered(transaction: GlobalTransaction | None) -> GlobalTransaction:
@@ -290,7 +295,7 @@ def _refuse_a_second(transaction: GlobalTransaction | None) -> None:
 
 
 def _leave_joined(transaction: GlobalTransaction, error: BaseException | None) -> None:
-    """The end of a body that had joined; the outer scope ends the transaction."""
+    """Finish a block that joined a transaction. The outer scope commits or aborts it."""
     if error is None:
         transaction.was_joined = True
     else:
@@ -298,9 +303,10 @@ def _leave_joined(transaction: GlobalTransaction, error: BaseException | None) -
 
 
 def _say_if_closed(transaction: GlobalTransaction, error: BaseException | None) -> None:
-    """Who took values from a generator ran in its transaction, and cannot know that it is undone.
+    """Log an error if closing a generator rolls back work that its consumer did in the transaction.
 
-    The same generator may be a context manager, whose block is to run in it: so nobody is refused.
+    Yielding inside a transaction cannot be rejected outright, because the generator may be a
+    context manager.
     """
     if isinstance(error, GeneratorExit) and transaction.was_joined:
         message = (
@@ -311,12 +317,12 @@ def _say_if_closed(transaction: GlobalTransaction, error: BaseException | None) 
 
 
 def _doomed_by(error: BaseException, transaction: GlobalTransaction) -> TransactionAborted:
-    """What dooms a transaction in which a joined body raised."""
+    """Return the abort cause for a transaction in which a joined block raised `error`."""
     if isinstance(error, TransactionAborted):
         return error
-    doom = TransactionAborted(
+    cause = TransactionAborted(
         f"a function that had joined raised {type(error).__name__}: {error}",
         transaction_id=transaction.id_in_logs,
     )
-    doom.__cause__ = error
-    return doom
+    cause.__cause__ = error
+    return cause

@@ -1,7 +1,7 @@
-"""The running transaction: user code holds a `GlobalTransaction`, and participants enlist in it.
+"""`GlobalTransaction`: the handle that user code holds and that participants enlist in.
 
-The deadline cancels the body, and a cancelled caller never cancels a second phase. How the end of a
-body becomes a commit or an abort is in `scope`; `docs/design.md` section 6 has the reasons.
+The deadline cancels the body, but cancelling the caller never cancels phase two. `scope` turns the
+end of the body into a commit or an abort. Section 6 of `docs/design.md` gives the reasons.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 GRACE_SECONDS = 1.0
-"""How long a caller whose time is up still waits to hear an outcome that is already on its way."""
+"""How long a caller waits past its deadline for an outcome that is already in progress."""
 
 
 class GlobalTransaction:
-    """A running transaction, as `async with coordinator.transaction() as txn:` gives it."""
+    """A running transaction, as yielded by `async with coordinator.transaction() as txn:`."""
 
     def __init__(
         self,
@@ -72,45 +72,44 @@ class GlobalTransaction:
         self.timeout = timeout
         self.blocking = blocking
         self.outer = outer
-        """The transaction that waits for the end of this one, which was begun inside it."""
+        """The suspended transaction inside which this one was started, if any."""
         self.loop = asyncio.get_running_loop()
         self._process = fork.number
         self.token: Admission | None = None
-        """Its place among those that may work in databases; see `coordinator.engine.gate`."""
+        """The transaction's concurrency slot, once admitted; see `coordinator.engine.limiter`."""
         self.expired = False
-        """Its deadline passed before the body returned."""
+        """True if the deadline passed before the body returned."""
         self.is_left = False
-        """Its body has returned: what still runs in it is a stray."""
+        """True once the body has returned. Tasks that still run in it have outlived it."""
         self._engine = engine
         self._driver = driver
         self.deadline = driver.deadline
-        """When the transaction's time is up, in seconds on the clock of its event loop."""
+        """The deadline, in seconds on the clock of the transaction's event loop."""
         self.waits_end = self.deadline - min(0.05, timeout / 10)
-        """Until when to wait for what others hold: who waited in vain can still say for what."""
+        """The deadline for internal waits: slightly earlier, so that they can report their cause.
+        """
         self.was_joined = False
-        """A function that had joined has returned, and takes its work for done if this commits."""
+        """True if a function that joined has returned, and so assumes that its work will commit."""
         self._doom: TransactionAborted | None = None
         self._admission = Mutex()
         self._admitted = False
-        self._attachment = self.asked = (
-            b""  # recorded together; see `coordinator.transaction.asked`
-        )
+        self._attachment = self.asked = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
         self._locks: dict[Held, set[str]] = {}
-        """Those that it commits under, and the participants that compare their tokens."""
+        """The locks that the commit depends on, each with the participants that check its token."""
         self._thread = 0
-        """In which the body of a synchronous one runs."""
+        """The thread that runs the body of a synchronous transaction."""
         self._looking: asyncio.Task[None] | None = None
         self.waits: Sequence[str] = ()
-        """What it was waiting for when its deadline passed."""
+        """What the transaction was waiting for when its deadline passed."""
         self.hooks = Hooks()
 
     @property
     def id(self) -> TransactionId:
-        """The id, for `coordinator.status`, for logs and for people.
+        """The transaction id, for `coordinator.status`, logs and display.
 
-        Reading it makes the commit a recorded one, since everybody that knows the id may ask for an
-        abort. If it is read too late for a record, only this process can tell the outcome.
+        Reading it forces the commit to be recorded, because anyone who knows the id may request an
+        abort. If it is read too late for a record, only this process can report the outcome.
         """
         if self._driver.core.private:
             if self.blocking and asyncio_compat.running_loop() is not self.loop:
@@ -121,14 +120,14 @@ class GlobalTransaction:
 
     @property
     def id_in_logs(self) -> TransactionId:
-        """The id, for log records only: reading it here does not cause a record of the commit."""
+        """The id, for log records only. Unlike `id`, it does not force a recorded commit."""
         return self._driver.core.id
 
     async def _publish(self) -> None:
         self.let_id_out()
 
     def let_id_out(self) -> None:
-        """Somebody may ask for what becomes of it from now on. Called on the event loop."""
+        """Publish the id, so that the outcome can be queried. Call on the event loop."""
         core = self._driver.core
         if not core.private:
             return
@@ -139,11 +138,12 @@ class GlobalTransaction:
 
     @property
     def log_id(self) -> LogId:
+        """The id of the decision log."""
         return self._engine.identity.id
 
     @property
     def is_over(self) -> bool:
-        """True once the commit or the rollback has begun: nothing can be enlisted any more."""
+        """True once the commit or the rollback has started, after which nothing can enlist."""
         return self._driver.core.phase is not Phase.ACTIVE
 
     @property
@@ -153,72 +153,105 @@ class GlobalTransaction:
 
     @property
     def has_branches(self) -> bool:
-        """Something takes part in it, and may hold locks."""
+        """True if any participant is enlisted, and so may hold locks."""
         return bool(self._driver.core.branches)
 
     @property
     def is_doomed(self) -> bool:
-        """It will abort, whatever the body still does."""
+        """True if the transaction is rollback-only: it will abort whatever the body does."""
         return self._doom is not None or self.expired
 
     @property
     def has_ended(self) -> bool:
-        """Every branch has ended: nothing of it is left."""
+        """True once every branch has finished."""
         return self._driver.core.phase is Phase.ENDED
 
     def belongs_to(self, engine: Engine) -> bool:
+        """Return True if `engine` runs this transaction."""
         return self._engine is engine
 
     def __repr__(self) -> str:
         return repr(self._driver.core)
 
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
-        """Raise `TransactionError` if the transaction was begun with the other face."""
+        """Check that a method's API, synchronous or asynchronous, matches the transaction's.
+
+        Args:
+            verb: The name of the method, for the error message.
+            blocking: True if the method is synchronous.
+
+        Raises:
+            TransactionError: The transaction was started through the other API.
+        """
         if blocking and not self.blocking:
             raise TransactionError(
                 f"{verb} is synchronous, but the transaction that runs here was begun by an "
-                "asynchronous function: use its asynchronous verbs on the event loop, or make the "
-                "whole function synchronous"
+                "asynchronous function: use its asynchronous methods on the event loop, or make "
+                "the whole function synchronous"
             )
         if self.blocking and not blocking:
             raise TransactionError(
                 f"{verb} is asynchronous, but the transaction that runs here was begun by a "
-                "synchronous function: use the verbs of `blocking`"
+                "synchronous function: use the methods of `blocking`"
             )
 
     def before_commit(self, call: BeforeCommit) -> None:
-        """Have `call` run after the body has returned and before the commit begins.
+        """Register a callback to run after the body has returned and before the commit starts.
 
-        It is for work that is still to be sent, such as the flush of a session. Calls run in the
-        order of registration, where the body ran: in its task, or in its thread. An exception
-        aborts the transaction and is raised to the caller unchanged.
+        Use it to send pending work, such as the flush of a session. Callbacks run in order of
+        registration, in the task or thread of the body.
+
+        Args:
+            call: The callback. An exception from it aborts the transaction and propagates
+                unchanged.
         """
         self.hooks.before_commit.append(call)
 
     def after_end(self, call: AfterEnd) -> None:
-        """Have `call` run with the outcome, where the body ran, before the caller is told.
+        """Register a callback to run when the transaction ends, before the caller resumes.
 
-        An exception is logged, with its class and place, and changes nothing.
+        Args:
+            call: The callback. It receives the `Outcome` and runs in the task or thread of the
+                body. An exception from it is logged with its class and location, and otherwise
+                ignored.
         """
         self.hooks.transaction = self._driver.core.id
         self.hooks.after_end.append(call)
 
     def attach(self, attachment: bytes) -> None:
-        """Have bytes recorded with the commit, and kept as long as the transaction's key."""
+        """Record data with the commit, retained for as long as the transaction's key.
+
+        Args:
+            attachment: The data. Replaces any earlier attachment.
+        """
         self._attachment = attachment
 
     def start_saga(self, start: SagaStart) -> SagaStart:
-        """Have a saga begin if and only if the transaction commits; returns the start that counts.
+        """Start a saga if and only if the transaction commits.
 
-        Of two with one id the first does. If the id is taken elsewhere before the commit, the
-        transaction aborts (retryable). Raises `TransactionError` once the commit began.
+        If the saga id is taken elsewhere before the commit, the transaction aborts and is
+        retryable.
+
+        Args:
+            start: The saga's start record.
+
+        Returns:
+            The first start record with that saga id in this transaction.
+
+        Raises:
+            TransactionError: The commit has already started.
         """
         if self.is_over:
             raise TransactionError(f"transaction {self.id_in_logs} is over: it can start no saga")
         return self._sagas.setdefault(start.saga, start)
 
     def name_lock(self, lock: Held, compared_by: str = "") -> None:
-        """Commit only while the lock is held; that participant refuses a former holder too."""
+        """Make the commit depend on holding a lock.
+
+        Args:
+            lock: The held lock.
+            compared_by: The name of a participant that also checks the fencing token, if any.
+        """
         participants = self._locks.setdefault(lock, set())
         if compared_by:
             participants.add(compared_by)
@@ -226,18 +259,22 @@ class GlobalTransaction:
 
     @property
     def locked_names(self) -> set[str]:
-        """The names of the locks that it commits under."""
+        """The names of the locks that the commit depends on."""
         return {name for lock in self._locks for name in lock.names}
 
     def doom_by_lock(self, lost: LockLost) -> None:
-        """It will abort, since a lock is another's; running it again takes the lock anew."""
+        """Mark the transaction rollback-only after a lock was lost. The abort is retryable.
+
+        Args:
+            lost: The cause.
+        """
         cause = TransactionAborted(str(lost), transaction_id=self._driver.core.id, retryable=True)
         cause.__cause__ = lost
         self.doom(cause)
 
     @property
     def keys_kept_since_ms(self) -> int:
-        """Nothing older than that is the ticket of a lock any more."""
+        """The Unix time in milliseconds before which no lock ticket is still valid."""
         engine = self._engine
         oldest = engine.clock.expiry_ms() - int(engine.settings.key_retention * 1000)
         return min(oldest, id_time_ms(engine.horizon))
@@ -252,7 +289,7 @@ class GlobalTransaction:
 
     @property
     def guarding(self) -> Sequence[Held]:
-        """The locks whose tokens every participant that can is to compare."""
+        """The locks whose fencing tokens every capable participant must check."""
         return [lock for lock in self._locks if lock.guards_all]
 
     def _locks_to_compare(self) -> tuple[HeldLock, ...]:
@@ -289,30 +326,40 @@ class GlobalTransaction:
             self.doom(TransactionAborted(reason, transaction_id=self.id_in_logs, retryable=True))
 
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        """Run a coroutine on the transaction's event loop from a thread that has none.
+        """Run a coroutine on the transaction's event loop, from a thread without one.
 
-        Raises `TransactionError` in a forked child, where that loop does not run.
+        Args:
+            coroutine: The coroutine to run.
+
+        Returns:
+            The coroutine's result.
+
+        Raises:
+            TransactionError: This is a forked child, in which that loop does not run.
         """
         if self._process != fork.number:
             coroutine.close()
             raise TransactionError(
-                "the transaction was begun before a fork: only the parent process can go on with it"
+                "the transaction was begun before a fork: only the parent process can continue it"
             )
-        left = max(self.deadline - self.loop.time(), 0.0)
-        return run_on(self.loop, coroutine, left + GRACE_SECONDS)
+        remaining = max(self.deadline - self.loop.time(), 0.0)
+        return run_on(self.loop, coroutine, remaining + GRACE_SECONDS)
 
     async def admit(self) -> None:
-        """Wait until one more transaction may work in databases; at once when it was let in.
+        """Acquire a concurrency slot, unless the transaction already has one.
 
-        Participants call it before they take their first connection. One that was begun inside
-        another has the other's place. Raises `TransactionAborted` (retryable) at the deadline,
-        naming who holds the places.
+        Participants call this before taking their first connection. A nested transaction shares the
+        slot of the outer one.
+
+        Raises:
+            TransactionAborted: No slot became free before the deadline. The error is retryable and
+                names the holders.
         """
         if self.token is None and self.outer is not None:
             self.token = self.outer.token
         if self.token is not None:
             return
-        if not self._admission.take():  # one place, also where two tasks come at the same time
+        if not self._admission.take():  # concurrent tasks must share one slot
             await self._admission.turn()
         try:
             if self.token is None:
@@ -322,25 +369,38 @@ class GlobalTransaction:
             self._admission.give()
 
     async def _wait_for_admission(self) -> Admission:
-        name = self._driver.core.id
+        transaction_id = self._driver.core.id
         try:
-            token = await self._engine.gate.enter(name, self.waits_end)
+            slot = await self._engine.gate.enter(transaction_id, self.waits_end)
         except TimeoutError as error:
             reason = str(error)
             self._driver.story.say(DEBUG, "not-admitted", "%s", reason, reason=reason)
-            raise TransactionAborted(reason, transaction_id=name, retryable=True) from error
+            raise TransactionAborted(
+                reason, transaction_id=transaction_id, retryable=True
+            ) from error
         if self.is_over:
-            token.leave()
-            raise TransactionError(f"transaction {name} is over: nothing can take part in it")
-        return token
+            slot.leave()
+            raise TransactionError(f"transaction {transaction_id} is over: nothing can enlist")
+        return slot
 
     async def enlist(
         self, participant: Participant, *, one_phase: bool = False, last_resource: bool = False
     ) -> Xid:
-        """Make a participant part of the transaction; returns the name of its branch.
+        """Add a branch for a participant. Called by participants.
 
-        Called by participants. Raises `TransactionError` once the commit began, for a participant
-        that this coordinator does not have, and for a second last resource.
+        Args:
+            participant: The participant.
+            one_phase: True if the branch can commit without preparing.
+            last_resource: True if the branch cannot prepare.
+
+        Returns:
+            The identifier of the new branch.
+
+        Raises:
+            TransactionError: The commit or the rollback has already started.
+            TransactionAborted: The transaction is rollback-only.
+            ConfigurationError: The participant does not belong to this coordinator, or is a second
+                last resource.
         """
         self._check_enlistment(participant, last_resource)
         branch = next(self._engine.branch_ids)
@@ -372,22 +432,30 @@ class GlobalTransaction:
             )
 
     def abort(self, reason: str = "abort() was called") -> None:
-        """Have the transaction abort at its end. Nothing is raised here, and the body may go on.
+        """Mark the transaction rollback-only. The body continues, and aborts at its end.
 
-        Raises `TransactionError` if the commit has begun.
+        Args:
+            reason: The message of the `TransactionAborted` raised at the end of the body.
+
+        Raises:
+            TransactionError: The commit has already started.
         """
         if self.is_over and not (self.is_doomed or self.outcome is Outcome.ABORTED):
             raise TransactionError(f"{self!r} cannot be aborted any more: call abort() in its body")
         self.doom(TransactionAborted(reason, transaction_id=self._driver.core.id))
 
     def doom(self, cause: TransactionAborted) -> None:
-        """The transaction will abort with `cause`; the first cause stands."""
+        """Mark the transaction rollback-only.
+
+        Args:
+            cause: The error to raise at the end of the body. The first cause wins.
+        """
         self._doom = self._doom or cause
 
-    # The end, called by the scope that began the transaction.
+    # Completion, called by the scope that started the transaction.
 
     def expire_at_the_deadline(self) -> None:
-        """Abort by itself at the deadline, for a body that runs in a thread and cannot be told."""
+        """Schedule an abort at the deadline, for a body in a thread, which cannot be cancelled."""
         alarm_of(self.loop).set(self, self.deadline, self._expire)
 
     def _expire(self) -> None:
@@ -400,38 +468,48 @@ class GlobalTransaction:
             self._abort(INFO, self._deadline_passed, retryable=True)
 
     def look_for_waits(self) -> asyncio.Task[None]:
-        """Find out what it waits for, now that its time is up; over in a moment."""
+        """Start diagnosing what the timed-out transaction is waiting for.
+
+        Returns:
+            A short-lived task that stores its result in `waits`.
+        """
         if self._looking is None:
             self.waits = lateness.standstill(self.deadline)
-            at_work = lateness.at_work(self._thread) if self._thread else ()
-            self._looking = self.loop.create_task(self._look_for_waits(at_work))
+            thread_location = lateness.at_work(self._thread) if self._thread else ()
+            self._looking = self.loop.create_task(self._look_for_waits(thread_location))
         return self._looking
 
-    async def _look_for_waits(self, at_work: Sequence[str]) -> None:
+    async def _look_for_waits(self, thread_location: Sequence[str]) -> None:
         participants = self._engine.participants.values()
-        found = await lateness.waits_of(participants, self._driver.core.id)
-        self.waits = [*found, *self.waits] or at_work
+        waits = await lateness.waits_of(participants, self._driver.core.id)
+        self.waits = [*waits, *self.waits] or thread_location
 
     async def conclude(self, error: BaseException | None) -> None:
-        """Commit, or roll back for what the body raised; returns if nothing else is to be raised.
+        """Commit, or roll back if the body raised.
 
-        Raises how the commit ended unless it is done, and the deadline's `TransactionAborted`.
+        Args:
+            error: The body's exception, or None. The caller must re-raise it.
+
+        Raises:
+            TransactionAborted: The deadline passed, or the commit failed.
+            OutcomeUnknown: The outcome of the commit could not be determined.
+            HeuristicOutcome: A branch contradicts the decision.
         """
         self.is_left = True
         alarm_of(self.loop).clear(self)
         if self.token is not None:
-            self.token.busy()  # the place of one that ends is not lent
+            self.token.busy()  # keep the slot from being suspended during completion
         try:
-            # Whatever a body makes of its cancellation. Ctrl-C and the like are raised as ever.
+            # Report the timeout however the body handled its cancellation. Ctrl-C still propagates.
             if self.loop.time() >= self.deadline and isinstance(error, Exception | None):
                 self.expired = True
             if self.expired and isinstance(error, Exception | asyncio.CancelledError | None):
-                if self._looking is None:  # the body has ended before the loop saw the deadline
+                if self._looking is None:  # the body ended before the loop saw the deadline
                     self.waits = lateness.standstill(self.deadline)
                 await self._roll_back(self._deadline_passed)
                 if self._looking is not None:
                     await asyncio.wait({self._looking})
-                if isinstance(error, TransactionAborted):  # it has waited in vain
+                if isinstance(error, TransactionAborted):  # an internal wait timed out
                     self.waits = [str(error)]
                 elif error is not None:
                     self.waits = self.waits or lateness.seen_in(error)
@@ -457,7 +535,13 @@ class GlobalTransaction:
                     self.token.leave()
 
     async def commit(self) -> None:
-        """Commit and return, or raise how it ended otherwise; see `coordinator.errors`."""
+        """Commit the transaction.
+
+        Raises:
+            TransactionAborted: The transaction was rolled back instead.
+            OutcomeUnknown: The outcome could not be determined.
+            HeuristicOutcome: A branch contradicts the decision.
+        """
         locks: tuple[HeldLock, ...] = ()
         try:
             if self._doom is None and self._is_fenced_locally():
@@ -478,8 +562,8 @@ class GlobalTransaction:
             if driver.core.phase is Phase.ACTIVE:
                 sagas = tuple(self._sagas.values())
                 driver.post(CommitRequested(attachment, sagas, locks))
-            left = self.deadline - self.loop.time()
-            if not (await driver.until_over(left) or driver.core.decided):
+            remaining = self.deadline - self.loop.time()
+            if not (await driver.until_over(remaining) or driver.core.decided):
                 await asyncio.wait({self.look_for_waits()})
                 if not driver.decided:
                     self.waits = self.waits or driver.silent
@@ -503,16 +587,16 @@ class GlobalTransaction:
         self._driver.post(AbortRequested(reason, retryable))
 
     async def _roll_back(self, reason: str, raised: BaseException | None = None) -> None:
-        """Roll back, waiting a little for the branches; never raises for what they answer."""
+        """Roll back, and wait briefly for the branches. Their errors are never raised."""
         driver = self._driver
         if raised is None:  # only the deadline
             driver.story.abort_requested(INFO, reason)
         elif driver.full_story is not None:
-            how = "it is doomed by" if raised is self._doom else "the body raised"
-            driver.story.abort_requested(DEBUG, f"{how} {kind_of(raised)}")
+            prefix = "it is rollback-only because of" if raised is self._doom else "the body raised"
+            driver.story.abort_requested(DEBUG, f"{prefix} {kind_of(raised)}")
         driver.post(AbortRequested(reason))
-        left = self.deadline - self.loop.time()
-        await driver.until_over(min(max(left, GRACE_SECONDS), 2 * GRACE_SECONDS))
+        remaining = self.deadline - self.loop.time()
+        await driver.until_over(min(max(remaining, GRACE_SECONDS), 2 * GRACE_SECONDS))
 
     async def _cancelled(self, cancelled: asyncio.CancelledError) -> None:
         self._abort(DEBUG, "the caller was cancelled")
@@ -523,17 +607,17 @@ class GlobalTransaction:
             self.note_outcome(cancelled)
 
     def note_outcome(self, error: BaseException) -> None:
-        """Tell who reads the exception what became of the transaction."""
+        """Add a note with the transaction's id and outcome to `error`."""
         error.add_note(f"transaction {self._driver.core.id}: {self._driver.outcome}")
 
     @property
     def _deadline_passed(self) -> str:
-        """For the logs, which never quote what a user's work holds."""
+        """The timeout message for logs, without details that might quote user data."""
         return f"the deadline of {self.timeout:g} s passed"
 
     @property
     def why_late(self) -> str:
-        """That the deadline passed, and what was waited for, as far as that is known."""
+        """The timeout message, including what the transaction was waiting for, if known."""
         return ": ".join(filter(None, (self._deadline_passed, "; ".join(self.waits))))
 
     def _raise_unless_committed(self) -> None:
@@ -544,14 +628,14 @@ class GlobalTransaction:
             )
         if core.outcome is Outcome.COMMITTED:
             return
-        given = self.why_late if core.reason == self._deadline_passed else core.reason
+        cause = self.why_late if core.reason == self._deadline_passed else core.reason
         if core.outcome is Outcome.ABORTED:
-            reason = given or "an abort was recorded first, by recovery or on request"
+            reason = cause or "an abort was recorded first, by recovery or on request"
             raise TransactionAborted(reason, transaction_id=core.id, retryable=core.retryable)
         recorded = core.phase is not Phase.ONE_PHASE
-        reason = given or self._driver.broken or "; ".join(self._driver.left)
-        silent = core.asked or "the log"
+        reason = cause or self._driver.broken or "; ".join(self._driver.left)
+        pending = core.asked or "the log"
         if not reason:
-            why = "".join(f": {each}" for each in self.waits[:1])
-            reason = f"{silent} did not answer the commit within {self.timeout:g} s{why}"
+            detail = "".join(f": {wait}" for wait in self.waits[:1])
+            reason = f"{pending} did not answer the commit within {self.timeout:g} s{detail}"
         raise OutcomeUnknown(reason, transaction_id=self.id, recorded=recorded)

@@ -1,10 +1,9 @@
-"""What was called without `await`, told to the transaction, saga or step that it was called in.
+"""Detect a missing `await`, and report it to the enclosing transaction, saga or step.
 
-Python says of each such coroutine that it was never awaited, when it is thrown away, by a warning
-that nobody has to read. The function that it calls for that sees all of them, whichever library
-made them, and costs nothing for those that are awaited. What a variable still holds when the
-transaction commits is found by `HandedOut`. The warning function is wrapped only while a
-coordinator is open.
+When a coroutine is discarded without being awaited, Python only emits a warning, which is easy to
+miss. This module wraps the function that emits it, which sees the coroutines of every library and
+adds no cost to those that are awaited. `AwaitTracker` finds coroutines that are still referenced at
+commit time. The warning function is wrapped only while a coordinator is open.
 """
 
 from __future__ import annotations
@@ -32,23 +31,23 @@ HINT = "so that it never ran: write `await`, or close() the coroutine if it is n
 
 STATEMENT_CHARACTERS = 200
 _STATEMENTS = ("query", "statement")
-"""How psycopg and SQLAlchemy name the argument that tells one call from another."""
+"""The names that psycopg and SQLAlchemy give to the SQL parameter."""
 
 _WARNING_FUNCTION = "_warn_unawaited_coroutine"
 _POP_EXCEPT = opmap["POP_EXCEPT"]
 
 _hearing: list[Callable[[str], None]] = []
 _collecting = 0
-"""The thread in which Python looks for garbage, where anybody's coroutines may be thrown away."""
+"""The thread that is running the garbage collector, which may discard unrelated coroutines."""
 
 
-def tell(hear: Callable[[str], None]) -> None:
-    """Have `hear` called where a coroutine is thrown away unawaited, with what is wrong."""
-    _hearing.append(hear)
+def tell(listener: Callable[[str], None]) -> None:
+    """Register a function to be called with a message wherever a coroutine is dropped unawaited."""
+    _hearing.append(listener)
 
 
 def is_collecting() -> bool:
-    """Whether Python looks for garbage in this thread, and runs the finalizers of anybody."""
+    """Return True if this thread is running the garbage collector, and so unrelated finalizers."""
     return _collecting == threading.get_ident()
 
 
@@ -59,12 +58,12 @@ def _wrap_warning(original: Callable[[Any], None]) -> Callable[[Any], None]:
 
     def report_unawaited(coro: CoroutineType[Any, Any, Any]) -> None:
         if WARNING_HOOK.is_installed and not is_collecting():
-            with suppress(Exception):  # Python's own warning comes in any case
-                thrown_by = _discarding_frame(report_unawaited, sys._getframe(1))
-                if not _is_given_up(thrown_by):
-                    why = _told(coro, thrown_by)
-                    for hear in _hearing:
-                        hear(why)
+            with suppress(Exception):  # Python's own warning must still be emitted
+                discarding_frame = _discarding_frame(report_unawaited, sys._getframe(1))
+                if not _is_given_up(discarding_frame):
+                    reason = _told(coro, discarding_frame)
+                    for listener in _hearing:
+                        listener(reason)
         if not is_standard or coro.cr_origin is not None:
             original(coro)
             return
@@ -85,25 +84,25 @@ def _discarding_frame(wrapper: object, caller: FrameType) -> FrameType:
     return caller
 
 
-def _is_given_up(thrown_by: FrameType) -> bool:
-    """It was handed to a function that has failed, or was cancelled, before it awaited it.
+def _is_given_up(discarding_frame: FrameType) -> bool:
+    """Return True if the coroutine's receiver failed or was cancelled before it could await it.
 
-    The traceback holds it then, and goes with the exception: at the end of an `except` block, or
-    between two steps of the task that was cancelled.
+    The traceback then holds the coroutine, which is dropped with the exception: at the end of an
+    `except` block, or between two steps of the cancelled task.
     """
-    at = thrown_by.f_lasti
-    if _POP_EXCEPT in thrown_by.f_code.co_code[max(at - 4, 0) : at + 1 : 2]:
+    offset = discarding_frame.f_lasti
+    if _POP_EXCEPT in discarding_frame.f_code.co_code[max(offset - 4, 0) : offset + 1 : 2]:
         return True
     loop = asyncio_compat.running_loop()
-    is_between = loop is not None and asyncio.current_task(loop) is None
-    return is_between and package_of(thrown_by) == "asyncio"
+    is_between_tasks = loop is not None and asyncio.current_task(loop) is None
+    return is_between_tasks and package_of(discarding_frame) == "asyncio"
 
 
 def shown(call: Any) -> str:
-    """A coroutine that has not begun, or an asynchronous generator, with its statement."""
+    """Format an unstarted coroutine or an asynchronous generator, with its SQL statement."""
     frame = getattr(call, "cr_frame", None) or getattr(call, "ag_frame", None)
-    given = {} if frame is None else frame.f_locals
-    statement = next((str(given[name]) for name in _STATEMENTS if name in given), "")
+    arguments = {} if frame is None else frame.f_locals
+    statement = next((str(arguments[name]) for name in _STATEMENTS if name in arguments), "")
     return f"{_own(call.__qualname__)}({' '.join(statement.split()):.{STATEMENT_CHARACTERS}})"
 
 
@@ -111,11 +110,13 @@ def _own(name: str) -> str:
     return name.rpartition("<locals>.")[2]
 
 
-def _told(coroutine: CoroutineType[Any, Any, Any], thrown_by: FrameType) -> str:
-    code, place = thrown_by.f_code, ""
-    if package_of(thrown_by) not in (*OURS, "asyncio"):
-        place = f" in {_own(code.co_qualname)}(), {code.co_filename}:{thrown_by.f_lineno},"
-    return f"{shown(coroutine)} was called{place} without `await`, {HINT}"
+def _told(coroutine: CoroutineType[Any, Any, Any], discarding_frame: FrameType) -> str:
+    code, location = discarding_frame.f_code, ""
+    if package_of(discarding_frame) not in (*OURS, "asyncio"):
+        location = (
+            f" in {_own(code.co_qualname)}(), {code.co_filename}:{discarding_frame.f_lineno},"
+        )
+    return f"{shown(coroutine)} was called{location} without `await`, {HINT}"
 
 
 def _note_collection(phase: str, _: object) -> None:
@@ -129,7 +130,10 @@ LOOKED_THROUGH = 64
 
 
 class HandedOut:
-    """Of one transaction. A call is remembered weakly, and costs a fraction of a microsecond."""
+    """Tracks the awaitables handed to one transaction's body, to find those never awaited.
+
+    References are weak, and tracking a call costs a fraction of a microsecond.
+    """
 
     def __init__(self) -> None:
         self._calls: list[ref[Any]] = []
@@ -137,41 +141,41 @@ class HandedOut:
         self._most = LOOKED_THROUGH
 
     def call(self, coroutine: _T) -> _T:
-        """Remember a coroutine until it has begun; returns it."""
+        """Track a coroutine until it has started, and return it."""
         calls = self._calls
         calls.append(ref(coroutine))
         if len(calls) > self._most:
-            self._calls = [each for each in self._calls if _is_waiting(each())]
+            self._calls = [reference for reference in self._calls if _is_waiting(reference())]
             self._most = 2 * len(self._calls) + LOOKED_THROUGH
         return coroutine
 
     def verb(self, name: str, coroutine: _T) -> _T:
-        """The same for one that its user knows by another name."""
+        """Track a coroutine under the name by which its caller knows it, and return it."""
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         return self.call(coroutine)
 
-    def other(self, left: Callable[[], str]) -> None:
-        """Remember what is no coroutine, of which Python says nothing when it is thrown away.
+    def other(self, describe: Callable[[], str]) -> None:
+        """Track an object that is not a coroutine, for which Python emits no warning.
 
-        `left` names it, and returns nothing once it has begun.
+        `describe` returns the object's name, or an empty string once it has started.
         """
-        self._others.append(left)
+        self._others.append(describe)
         if len(self._others) > self._most:
-            self._others = [each for each in self._others if each()]
+            self._others = [entry for entry in self._others if entry()]
             self._most = 2 * len(self._others) + LOOKED_THROUGH
 
     def left(self) -> str:
-        """Names what has not begun; nothing if all has."""
-        left = [shown(call) for each in self._calls if _is_waiting(call := each())]
-        left += [name for each in self._others if (name := each())]
+        """Return a message that lists the unstarted calls, or an empty string if there are none."""
+        unawaited = [shown(call) for entry in self._calls if _is_waiting(call := entry())]
+        unawaited += [name for entry in self._others if (name := entry())]
         self._others.clear()
-        return f"{', '.join(left)} was called without `await`, {HINT}" if left else ""
+        return f"{', '.join(unawaited)} was called without `await`, {HINT}" if unawaited else ""
 
     def refuse_what_is_left(self) -> None:
-        """Raise `TransactionAborted` naming what has not begun."""
-        left = self.left()
-        if left:
-            raise TransactionAborted(left)
+        """Raise `TransactionAborted` if any tracked call has not started."""
+        message = self.left()
+        if message:
+            raise TransactionAborted(message)
 
 
 def _is_waiting(coroutine: Any) -> bool:
