@@ -1,1 +1,1 @@
-"""A coordinator of long running actions (MicroProfile LRA) on the decision log."""
+"""A MicroProfile LRA (long running action) coordinator backed by the decision log."""

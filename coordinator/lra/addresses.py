@@ -1,4 +1,4 @@
-"""To which addresses participants may be called back: whoever joins could name any."""
+"""The allow list of callback URLs. Without it, any client could make the daemon call any URL."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ class Allowed:
         self._loopback = loopback
 
     def why_not(self, url: str) -> str:
-        """Why nothing is sent to this address, and what to do; nothing if it may be called."""
+        """Return why a URL may not be called and how to allow it, or an empty string if it may."""
         try:
-            found = _split(url)
+            parsed = _split(url)
         except ValueError as error:
-            return f"{without_query(url):.200} is no address that can be called: {error}"
-        if self._loopback and _is_loopback(found.hostname or ""):
+            return f"{without_query(url):.200} is not a valid callback URL: {error}"
+        if self._loopback and _is_loopback(parsed.hostname or ""):
             return ""
-        if any(_lies(found, each) for each in self._prefixes):
+        if any(_lies(parsed, prefix) for prefix in self._prefixes):
             return ""
-        origin = f"{found.scheme}://{found.netloc}/"
+        origin = f"{parsed.scheme}://{parsed.netloc}/"
         return (
             f"participants at {origin} are not called: add {origin!r} to `lra_callbacks` of the "
             "table [serve]"
@@ -58,16 +58,16 @@ def _read(prefix: str) -> SplitResult:
 
 
 def _split(url: str) -> SplitResult:
-    """Raises `ValueError` for what two readers may understand differently."""
-    found = urlsplit(url)
-    if found.scheme not in _PORTS or not found.hostname:
+    """Parse a URL; raise `ValueError` if different parsers could interpret it differently."""
+    parsed = urlsplit(url)
+    if parsed.scheme not in _PORTS or not parsed.hostname:
         raise ValueError("it does not begin with http://HOST or https://HOST")
-    if "@" in found.netloc or "\\" in url or not url.isprintable() or " " in url:
-        raise ValueError("it has a user, a backslash or a blank in it")
-    if _may_traverse(found.path):
-        raise ValueError("its path goes up")
-    _ = found.port  # which is looked at only now
-    return found
+    if "@" in parsed.netloc or "\\" in url or not url.isprintable() or " " in url:
+        raise ValueError("it contains user information, a backslash or whitespace")
+    if _may_traverse(parsed.path):
+        raise ValueError("its path contains a parent segment (..)")
+    _ = parsed.port  # raises ValueError for an invalid port
+    return parsed
 
 
 def _may_traverse(path: str) -> bool:
@@ -91,7 +91,7 @@ def _may_traverse(path: str) -> bool:
 
 
 def _lies(url: SplitResult, prefix: SplitResult) -> bool:
-    """Whether it is beneath the prefix, whose path ends where a part of the other's ends."""
+    """Return whether a URL has the prefix's origin and starts with its path segments."""
     if (url.scheme, url.hostname, _port(url)) != (prefix.scheme, prefix.hostname, _port(prefix)):
         return False
     path = prefix.path.rstrip("/")

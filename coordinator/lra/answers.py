@@ -1,4 +1,4 @@
-"""What the answer of a participant means."""
+"""Classification of participants' responses to callbacks and status requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ALL_FAILED = tuple(FAILED.values())
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """An answer by HTTP. `status` 0 is none at all, and `why` says what happened instead."""
+    """A participant's HTTP response. `status` is 0 if there was none, and `error` says why."""
 
     status: int
     body: str = ""
@@ -32,14 +32,15 @@ class Answer(msgspec.Struct, frozen=True):
 
     @property
     def told(self) -> str:
-        """For people."""
+        """A description of the response for logs and operators."""
         return self.why or f"answered {self.status}"
 
 
 class Known(msgspec.Struct, frozen=True):
-    """How a participant stands. `calls` says that it has to be called, once more perhaps.
+    """A participant's status, as inferred from a response.
 
-    `is_clear` is False where nobody can tell from the answer, so that it is asked again.
+    `needs_callback` means that the callback must be sent, possibly again. `is_conclusive` is False
+    if the response did not reveal the status, so that the request is retried.
     """
 
     status: ParticipantStatus
@@ -47,42 +48,44 @@ class Known(msgspec.Struct, frozen=True):
     is_clear: bool = True
 
 
-def read_callback(way: Way, answer: Answer) -> Known:
+def read_callback(outcome: Way, response: Answer) -> Known:
     """Interpret the response to `complete` or `compensate`.
 
     A failure is permanent if a 409 names any status, or a 2xx names a failed one, as Narayana's
     participant library does when a callback throws. Any other error may be transient.
     """
-    reported = read_status(answer.body)
-    if 200 <= answer.status < 300:
+    reported = read_status(response.body)
+    if 200 <= response.status < 300:
         if reported in _ALL_FAILED:
-            return Known(FAILED[way])
-        if answer.status == 202 or reported in ENDING.values():
-            return Known(ENDING[way], is_clear=not answer.why)
-        return Known(ENDED[way])
-    if answer.status == 410:
-        return Known(ENDED[way])
-    if answer.status == 409 and reported is not None:
-        return Known(FAILED[way])
-    return Known(ENDING[way], is_clear=False)
+            return Known(FAILED[outcome])
+        if response.status == 202 or reported in ENDING.values():
+            return Known(ENDING[outcome], is_clear=not response.why)
+        return Known(ENDED[outcome])
+    if response.status == 410:
+        return Known(ENDED[outcome])
+    if response.status == 409 and reported is not None:
+        return Known(FAILED[outcome])
+    return Known(ENDING[outcome], is_clear=False)
 
 
-def read_state(way: Way, answer: Answer) -> Known:
-    """The answer to the question for its status."""
-    if answer.status == 410:
-        return Known(ENDED[way])
-    if answer.status in (202, 409) and read_status(answer.body) in _ALL_FAILED:
-        return Known(FAILED[way])
-    if answer.status == 202:
-        return Known(ENDING[way])
-    if answer.status != 200:
-        # One that does not know the question can only be told once more.
-        calls = 400 <= answer.status < 500
-        return Known(ENDING[way], calls=calls, is_clear=False)
-    told = read_status(answer.body)
-    if told is ENDED[way]:
-        return Known(ENDED[way])
-    if told in _ALL_FAILED or (told is ParticipantStatus.COMPENSATED and way is Way.CLOSE):
-        return Known(FAILED[way])
-    is_at_work = told in ENDING.values()
-    return Known(ENDING[way], calls=not is_at_work)
+def read_state(outcome: Way, response: Answer) -> Known:
+    """Interpret the response to a status request."""
+    if response.status == 410:
+        return Known(ENDED[outcome])
+    if response.status in (202, 409) and read_status(response.body) in _ALL_FAILED:
+        return Known(FAILED[outcome])
+    if response.status == 202:
+        return Known(ENDING[outcome])
+    if response.status != 200:
+        # If the participant does not support status requests, repeat the callback instead.
+        needs_callback = 400 <= response.status < 500
+        return Known(ENDING[outcome], calls=needs_callback, is_clear=False)
+    reported = read_status(response.body)
+    if reported is ENDED[outcome]:
+        return Known(ENDED[outcome])
+    if reported in _ALL_FAILED or (
+        reported is ParticipantStatus.COMPENSATED and outcome is Way.CLOSE
+    ):
+        return Known(FAILED[outcome])
+    is_in_progress = reported in ENDING.values()
+    return Known(ENDING[outcome], calls=not is_in_progress)

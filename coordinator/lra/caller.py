@@ -1,4 +1,4 @@
-"""Calls participants back, by HTTP."""
+"""HTTP callbacks to LRA participants."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ CONNECT_SECONDS_MAX = 5.0
 ANSWER_SECONDS_MAX = 30.0
 KEEP_SECONDS = 1.0
 CALLS_MAX = 20
-"""So many calls wait for one service at once, so that one that hangs holds up no other."""
+"""The limit is per host, so that one hung service does not block the others."""
 BODY_BYTES_MAX = 4096
-"""A participant says one word; what else it sends is not read."""
+"""A response is a single status word; anything beyond this size is not read."""
 
 STATUS = "status"
 _METHODS = {
@@ -32,16 +32,16 @@ _METHODS = {
 
 
 def recovery_url(lra: LongRunningAction, number: int) -> str:
-    """Names a participant of an action; it may change there where it is called back."""
+    """Return the URL that identifies a participant, and at which it can change its links."""
     base, _, run = lra.id.partition("?")[0].rpartition("/")
     return f"{base}/recovery/{run}/{number}"
 
 
 class Caller:
-    """Sends what there is to say to the addresses that are allowed. Redirections lead nowhere."""
+    """HTTP client for callbacks to allowed URLs. It does not follow redirects."""
 
-    def __init__(self, allowed: Allowed, tls: ssl.SSLContext) -> None:
-        self._allowed = allowed
+    def __init__(self, allowlist: Allowed, tls: ssl.SSLContext) -> None:
+        self._allowed = allowlist
         self._client = httpx.AsyncClient(
             timeout=httpx.Timeout(ANSWER_SECONDS_MAX, connect=CONNECT_SECONDS_MAX),
             limits=httpx.Limits(max_connections=None, keepalive_expiry=KEEP_SECONDS),
@@ -55,34 +55,34 @@ class Caller:
     async def close(self) -> None:
         await self._client.aclose()
 
-    async def ask(self, lra: LongRunningAction, number: int, what: str) -> Answer:
-        """Call one participant, for a `Task` or its status; whatever goes wrong is an answer."""
+    async def ask(self, lra: LongRunningAction, number: int, callback: str) -> Answer:
+        """Send a callback or a status request. Failures are returned as responses, not raised."""
         participant = lra.participants[number]
-        url = getattr(participant.links, what)
-        if why := self._allowed.why_not(url):
-            return Answer(403, why=why)  # as a 4xx, a forbidden status link repeats the callback
-        ending = wire.ENDED if what == Task.AFTER else wire.CONTEXT
+        url = getattr(participant.links, callback)
+        if reason := self._allowed.why_not(url):
+            return Answer(403, why=reason)  # as a 4xx, a forbidden status link repeats the callback
+        id_header = wire.ENDED if callback == Task.AFTER else wire.CONTEXT
         headers = (
-            (ending, lra.id),
+            (id_header, lra.id),
             (wire.RECOVERY, recovery_url(lra, number)),
             (wire.DATA, participant.data),
             (wire.PARENT, lra.parent),
-            ("Content-Type", "text/plain" if _METHODS[what] == "PUT" else ""),
+            ("Content-Type", "text/plain" if _METHODS[callback] == "PUT" else ""),
         )
         try:
             request = httpx.Request(
-                _METHODS[what],
+                _METHODS[callback],
                 url,
                 headers=[(key.encode(), text.encode("latin-1")) for key, text in headers if text],
-                content=str(lra.status).encode() if what == Task.AFTER else None,
+                content=str(lra.status).encode() if callback == Task.AFTER else None,
                 extensions={"timeout": self._client.timeout.as_dict()},
             )
             async with self._rooms[request.url.netloc], asyncio.timeout(ANSWER_SECONDS_MAX):
                 return await self._send(request)
         except TimeoutError:
-            return Answer(0, why=f"no whole answer within {ANSWER_SECONDS_MAX:g} s")
+            return Answer(0, why=f"no complete response within {ANSWER_SECONDS_MAX:g} s")
         except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
-            return Answer(0, why=f"no answer: {type(error).__name__} {error}".strip())
+            return Answer(0, why=f"no response: {type(error).__name__} {error}".strip())
 
     async def _send(self, request: httpx.Request) -> Answer:
         response = await self._client.send(request, stream=True)
@@ -100,6 +100,6 @@ class Caller:
             return Answer(response.status_code, text)
         location = wire.encode_query(str(request.url.join(location)))
         is_long = len(location) > LINK_BYTES_MAX
-        if why := "it is too long" if is_long else self._allowed.why_not(location):
-            return Answer(202, text, why=f"answered 202 with a Location that is ignored: {why}")
+        if reason := "it is too long" if is_long else self._allowed.why_not(location):
+            return Answer(202, text, why=f"answered 202 with a Location that is ignored: {reason}")
         return Answer(202, text, location)

@@ -1,8 +1,8 @@
-"""Entries of an action's journal <-> bytes.
+"""Binary encoding of an LRA's journal entries.
 
-They are entries of a saga with one field more, which programs pass over that do not know it. To
-those an action is a saga that they cannot run: with a step `close` as its pivot, or going back.
-What they let a person ask of it is understood here.
+An entry is a saga journal entry with one extra field, which readers that do not know LRAs ignore.
+They see a saga that they cannot run, either with a pivot step `close` or compensating. Operator
+actions that they append are translated into LRA events here.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from syncpoint.saga.model import (
 )
 
 KIND = "LRA"
-"""Stands in the start record, where a saga has the digest of its arguments."""
+"""Stored in the start record in place of a saga's argument digest."""
 
 _CLOSE = StepId("close")
 _URL = re.compile(
@@ -48,7 +48,7 @@ _URL = re.compile(
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """One append to the journal. `events` are what a saga would have written."""
+    """One journal entry. `actions` are the LRA events, and `events` their saga equivalents."""
 
     token: bytes
     clock_ms: int
@@ -60,19 +60,19 @@ _entries = msgspec.msgpack.Decoder(Entry)
 
 
 def start_of(run: RunId, client: str) -> SagaStart:
-    """The start record of an action, whose id in the log is that of its run."""
+    """Build an LRA's start record. Its saga id is its run id."""
     body = codec.encode_start(codec.Body(b"", KIND), run=run)
     return SagaStart(run, run, f"{KIND} {client:.200}".strip(), body)
 
 
 def named_in(text: str) -> str:
-    """The id in the log, for the URL of an action; any other text as it is."""
-    found = _URL.search(text)
-    return text if found is None else found[1].lower()
+    """Return the run id in an LRA's URL, or any other text unchanged."""
+    match = _URL.search(text)
+    return text if match is None else match[1].lower()
 
 
 def is_action(start: SagaStart) -> bool:
-    """Whether it is an action, and not a saga."""
+    """Return whether a start record belongs to an LRA rather than a saga."""
     if start.saga != start.run or not start.definition.startswith(KIND):
         return False
     try:
@@ -82,18 +82,19 @@ def is_action(start: SagaStart) -> bool:
 
 
 def encode(entry: Entry, run: RunId, number: int) -> bytes:
-    """The bytes of entry `number`; raises `ValueError` if it is too large."""
+    """Encode entry `number`; raise `ValueError` if it is too large."""
     return codec.frame(entry, _place(run, number))
 
 
 def decode(data: bytes, run: RunId, number: int) -> Entry:
-    """With what a person has asked of the saga that older programs take it for.
+    """Decode an entry, translating operator actions on the equivalent saga into LRA events.
 
-    Raises `ValueError` for what cannot be read here.
+    Raises:
+        ValueError: This version cannot read the entry.
     """
     entry = codec.unframe(data, _entries, _place(run, number))
-    asked = () if entry.actions else tuple(_asked(entry.events))
-    return msgspec.structs.replace(entry, actions=entry.actions or asked)
+    operator_events = () if entry.actions else tuple(_asked(entry.events))
+    return msgspec.structs.replace(entry, actions=entry.actions or operator_events)
 
 
 def _place(run: RunId, number: int) -> str:
@@ -110,26 +111,26 @@ def _asked(events: Sequence[JournalEvent]) -> Iterator[Event]:
 
 
 def as_saga(
-    lra: LongRunningAction, said: Collection[type[JournalEvent]], clock_ms: int
+    lra: LongRunningAction, written: Collection[type[JournalEvent]], clock_ms: int
 ) -> tuple[JournalEvent, ...]:
-    """What a saga that stands like this action would have written, beyond what was said before."""
+    """Return the saga events that mirror the LRA's state, except for types already `written`."""
     events: list[JournalEvent] = []
-    if lra.way is Way.CANCEL and Compensating not in said:
+    if lra.way is Way.CANCEL and Compensating not in written:
         events.append(Compensating(Cause("Cancelled", lra.cause)))
     is_closing = lra.way is Way.CLOSE and lra.is_settled
-    if is_closing and Started not in said:
+    if is_closing and Started not in written:
         events.append(Started(_CLOSE, _CLOSE, b"null", Kind(pivot=True)))
     if lra.is_over:
         if is_closing:
             events.append(Ended(_CLOSE, Result(b"null"), clock_ms))
         events.append(Done(_DONE[lra.status], b"null"))
-    elif lra.has_failed and not lra.has_tasks and Parked not in said:
+    elif lra.has_failed and not lra.has_tasks and Parked not in written:
         events.append(Parked(f"it is {lra.status}: {_failures(lra)}"))
     return tuple(events)
 
 
 def _failures(lra: LongRunningAction) -> str:
-    failed = [each.name for each in lra.participants if each.has_failed]
+    failed = [participant.name for participant in lra.participants if participant.has_failed]
     return (
         f"{', '.join(failed)} could not do it, and will not be asked again. Mend by hand what it "
         "has left behind, then let the action go on, which ends it"

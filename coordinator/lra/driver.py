@@ -1,4 +1,4 @@
-"""Brings one action that was told how to end to its end: calls its participants until all know."""
+"""Drive one LRA to its requested outcome by calling its participants until all have confirmed."""
 
 from __future__ import annotations
 
@@ -36,35 +36,35 @@ fail the status request until they have been called, and a dead daemon may never
 
 
 class Elsewhere(Exception):
-    """Another member goes on with the action, or it is forgotten."""
+    """Another member has taken over the LRA, or it has been purged."""
 
 
 class Home(Protocol):
-    """Where a driver lives."""
+    """The services that a driver needs from its manager."""
 
     member: MemberId
     actions: Actions
     caller: Caller
 
-    async def end_nested(self, parent: LongRunningAction, nested: str, way: Way) -> Known:
-        """Tell a nested action how its parent ends, and how it stands then."""
+    async def end_nested(self, parent: LongRunningAction, nested: str, outcome: Way) -> Known:
+        """Propagate a parent's outcome to a nested LRA and return its status as a participant."""
 
     def left(self, driver: Driver) -> None:
-        """The driver is done."""
+        """Handle a driver that has stopped."""
 
 
 class Driver:
-    """Calls the participants one after another, the last one first; who cannot answer, later again.
+    """Calls an LRA's participants one at a time in reverse join order, retrying with backoff.
 
-    `unsure` says that somebody may have called them before: who has a status is asked for that
-    first.
+    `maybe_called` means that a previous owner may have called them. Those with a status link are
+    then asked for their status first.
     """
 
-    def __init__(self, home: Home, known: Standing, *, unsure: bool) -> None:
-        self.known = known
+    def __init__(self, host: Home, state: Standing, *, unsure: bool) -> None:
+        self.known = state
         self.is_done = False
-        self._home = home
-        self._unsure = set(range(len(known.lra.participants))) if unsure else set()
+        self._home = host
+        self._unsure = set(range(len(state.lra.participants))) if unsure else set()
         self._failures = Counter[int]()
         self._status_errors = Counter[int]()
         self._begun = 0
@@ -74,7 +74,7 @@ class Driver:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def passed(self, seconds: float) -> None:
-        """Wait until everybody has been called once more from now on, for so long at most."""
+        """Start a new pass over the participants and wait up to `seconds` for it to finish."""
         awaited = self._begun + 1
         self._hurry.set()
         try:
@@ -84,16 +84,16 @@ class Driver:
             pass
 
     def hurry(self) -> None:
-        """Somebody else has written about the action: look at it, and do not rest."""
+        """Skip the backoff and re-read the journal, which another writer has changed."""
         self._hurry.set()
 
     def stop(self) -> asyncio.Task[None]:
-        """Stop where it stands; others go on."""
+        """Cancel the driver and return its task. Another member takes over the LRA."""
         self._task.cancel()
         return self._task
 
     async def _run(self) -> None:
-        run, pause, failures = self.known.run, PAUSE_FIRST, 0
+        run, backoff, failures = self.known.run, PAUSE_FIRST, 0
         try:
             while True:
                 self._hurry.clear()
@@ -103,13 +103,15 @@ class Driver:
                     await self._pass()
                 except LogUnavailable as error:
                     failures += 1
-                    level, message = retry_level(failures), "action %s waits for the log: %s"
+                    level, message = retry_level(failures), "action %s is waiting for the log: %s"
                     log_event(logger, level, "waits", message, run, error, run=run)
                 if not self.known.lra.has_tasks:
                     break
                 await self._tell_passed()
-                pause = PAUSE_FIRST if self.known.entries > before else min(pause * 2, PAUSE_MOST)
-                await self._wait(random.uniform(pause / 2, pause))
+                backoff = (
+                    PAUSE_FIRST if self.known.entries > before else min(backoff * 2, PAUSE_MOST)
+                )
+                await self._wait(random.uniform(backoff / 2, backoff))
         except Elsewhere:
             pass
         except Exception as error:
@@ -134,91 +136,93 @@ class Driver:
             pass
 
     async def _pass(self) -> None:
-        """Ask everybody for what there is to ask, as far as they answer."""
+        """Send all due callbacks, until every participant is either done or blocked."""
         if self._begun > 1:
             self.known = await self._home.actions.read(self.known) or self.known
-        held_up: set[int] = set()
-        is_going_on = True
-        while is_going_on:
-            is_going_on = False
+        blocked: set[int] = set()
+        made_progress = True
+        while made_progress:
+            made_progress = False
             for number in reversed(range(len(self.known.lra.participants))):
-                task = self.known.lra.task_of(number)
-                if task is None or number in held_up:
+                callback = self.known.lra.task_of(number)
+                if callback is None or number in blocked:
                     continue
-                if await self._do(number, task):
-                    is_going_on = True
+                if await self._do(number, callback):
+                    made_progress = True
                 else:
-                    held_up.add(number)
+                    blocked.add(number)
 
-    async def _do(self, number: int, task: Task) -> bool:
-        """Whether the participant has done it; what is known of it then stands in the log."""
+    async def _do(self, number: int, callback: Task) -> bool:
+        """Send one callback, record the result, and return whether the participant is done."""
         lra = self.known.lra
         if lra.participants[number].nested:
-            return await self._do_nested(number, task)
-        if task in (Task.COMPLETE, Task.COMPENSATE):
-            return await self._end(number, task)
-        answer = await self._home.caller.ask(lra, number, task)
-        is_done = 200 <= answer.status < 300 or answer.status == 410
+            return await self._do_nested(number, callback)
+        if callback in (Task.COMPLETE, Task.COMPENSATE):
+            return await self._end(number, callback)
+        response = await self._home.caller.ask(lra, number, callback)
+        is_done = 200 <= response.status < 300 or response.status == 410
         if is_done:
-            said = Forgotten(number) if task is Task.FORGET else Notified(number)
-            await self._note(number, task, said)
+            event = Forgotten(number) if callback is Task.FORGET else Notified(number)
+            await self._note(number, callback, event)
         else:
-            await self._note_why(number, task, f"{task}: {answer.told}")
+            await self._note_why(number, callback, f"{callback}: {response.told}")
         return is_done
 
-    async def _do_nested(self, number: int, task: Task) -> bool:
+    async def _do_nested(self, number: int, callback: Task) -> bool:
         lra = self.known.lra
         assert lra.way is not None
-        known = await self._home.end_nested(lra, lra.participants[number].nested, lra.way)
-        if task is Task.FORGET and known.is_clear:
-            await self._note(number, task, Forgotten(number))
+        result = await self._home.end_nested(lra, lra.participants[number].nested, lra.way)
+        if callback is Task.FORGET and result.is_clear:
+            await self._note(number, callback, Forgotten(number))
             return True
-        return await self._know(number, task, known, "")
+        return await self._know(number, callback, result, "")
 
-    async def _end(self, number: int, task: Task) -> bool:
+    async def _end(self, number: int, callback: Task) -> bool:
         lra = self.known.lra
-        participant, way = lra.participants[number], lra.way
-        assert way is not None
-        was_asked = number in self._unsure or participant.status not in (
+        participant, outcome = lra.participants[number], lra.way
+        assert outcome is not None
+        was_called = number in self._unsure or participant.status not in (
             ParticipantStatus.ACTIVE,
-            ParticipantStatus.COMPLETED,  # it is to be compensated now, and was not asked for that
+            ParticipantStatus.COMPLETED,  # compensation is now due, and was not yet requested
         )
-        if was_asked and participant.links.status:
-            answer = await self._home.caller.ask(lra, number, STATUS)
-            known = read_state(way, answer)
-            errors = self._status_errors[number] + 1 if answer.status >= 500 else 0
+        if was_called and participant.links.status:
+            response = await self._home.caller.ask(lra, number, STATUS)
+            result = read_state(outcome, response)
+            errors = self._status_errors[number] + 1 if response.status >= 500 else 0
             self._status_errors[number] = errors % STATUS_ERRORS_MAX
-            if not known.calls and errors < STATUS_ERRORS_MAX:
-                return await self._know(number, task, known, f"{STATUS}: {answer.told}")
+            if not result.calls and errors < STATUS_ERRORS_MAX:
+                return await self._know(number, callback, result, f"{STATUS}: {response.told}")
         self._unsure.add(number)
-        answer = await self._home.caller.ask(lra, number, task)
-        if answer.status == 202 and participant.links.status:
-            answer = Answer(202, answer.body)  # its Location is not needed
-        known = read_callback(way, answer)
-        return await self._know(number, task, known, f"{task}: {answer.told}", answer.location)
+        response = await self._home.caller.ask(lra, number, callback)
+        if response.status == 202 and participant.links.status:
+            response = Answer(202, response.body)  # its Location is not needed
+        result = read_callback(outcome, response)
+        return await self._know(
+            number, callback, result, f"{callback}: {response.told}", response.location
+        )
 
     async def _know(
-        self, number: int, task: Task, known: Known, told: str, location: str = ""
+        self, number: int, callback: Task, result: Known, description: str, location: str = ""
     ) -> bool:
-        way = Way.CLOSE if task is Task.COMPLETE else Way.CANCEL
-        why = "" if known.is_clear else told
+        outcome = Way.CLOSE if callback is Task.COMPLETE else Way.CANCEL
+        problem = "" if result.is_clear else description
         before = self.known.lra.participants[number]
-        if (known.status, why) != (before.status, before.why) or location:
-            await self._note(number, task, Answered(number, known.status, why, location))
-        if why:
-            self._say(number, why)
-        is_ended = self.known.lra.participants[number].has_ended(way)
-        if is_ended and known.status is ENDED[way]:
+        if (result.status, problem) != (before.status, before.why) or location:
+            await self._note(number, callback, Answered(number, result.status, problem, location))
+        if problem:
+            self._say(number, problem)
+        is_ended = self.known.lra.participants[number].has_ended(outcome)
+        if is_ended and result.status is ENDED[outcome]:
             self._unsure.discard(number)
         return is_ended
 
-    async def _note_why(self, number: int, task: Task, why: str) -> None:
+    async def _note_why(self, number: int, callback: Task, problem: str) -> None:
         participant = self.known.lra.participants[number]
-        if participant.why != why:
-            await self._note(number, task, Answered(number, participant.status, why))
-        self._say(number, why)
+        if participant.why != problem:
+            await self._note(number, callback, Answered(number, participant.status, problem))
+        self._say(number, problem)
 
-    def _say(self, number: int, why: str) -> None:
+    def _say(self, number: int, problem: str) -> None:
         self._failures[number] += 1
         name, run = self.known.lra.participants[number].name, self.known.run
         attempt = self._failures[number]
@@ -227,21 +231,21 @@ class Driver:
             "the participant is permanently gone, run `syncpoint sagas skip %s %d --reason TEXT`"
         )
         log_event(
-            logger, retry_level(attempt), "asked-again", message, name, run, attempt, why, run,
-            number, participant=name, run=run, why=why, attempt=attempt,
+            logger, retry_level(attempt), "asked-again", message, name, run, attempt, problem, run,
+            number, participant=name, run=run, why=problem, attempt=attempt,
         )  # fmt: skip
 
-    async def _note(self, number: int, task: Task, event: Event) -> None:
-        """Write it down, unless something else is to be asked of the participant by now."""
-        await self._change(lambda lra: [event] if lra.task_of(number) is task else [])
+    async def _note(self, number: int, callback: Task, event: Event) -> None:
+        """Append an event, unless a different callback has become due for the participant."""
+        await self._change(lambda lra: [event] if lra.task_of(number) is callback else [])
 
     async def _change(self, decide: Callable[[LongRunningAction], Sequence[Event]]) -> None:
-        def unless_elsewhere(lra: LongRunningAction) -> Sequence[Event]:
+        def decide_if_owner(lra: LongRunningAction) -> Sequence[Event]:
             if lra.owner != self._home.member:
                 raise Elsewhere
             return decide(lra)
 
-        found = await self._home.actions.change(self.known, unless_elsewhere)
-        if found is None:
+        updated = await self._home.actions.change(self.known, decide_if_owner)
+        if updated is None:
             raise Elsewhere
-        self.known = found
+        self.known = updated

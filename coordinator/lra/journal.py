@@ -1,4 +1,4 @@
-"""Reads actions from the decision log, and changes them there by compare and set."""
+"""Storage of LRAs in the decision log's saga journals, with compare-and-set updates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRIES_A_READ = 500
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """An action as its first `entries` tell it, and which events of sagas are among them."""
+    """An LRA's state after the first `entries` entries, with the saga event types among them."""
 
     run: RunId
     lra: LongRunningAction = LongRunningAction()
@@ -31,16 +31,16 @@ class Standing(msgspec.Struct, frozen=True):
     """The random token of the last entry."""
 
     def entry(self, events: tuple[Event, ...]) -> Entry:
-        """The next entry, if these events happen now."""
+        """Build the next journal entry for `events`."""
         clock_ms = now_ms()
         saga = codec.as_saga(self.lra.after(events), self.said, clock_ms)
         return Entry(secrets.token_bytes(8), clock_ms, saga, events)
 
     def after(self, entry: Entry) -> Standing:
-        """The action when this entry stands too."""
-        said = self.said | {type(event) for event in entry.events}
+        """Return the state after one more entry."""
+        event_types = self.said | {type(event) for event in entry.events}
         lra = self.lra.after(entry.actions)
-        return Standing(self.run, lra, self.entries + 1, said, entry.token)
+        return Standing(self.run, lra, self.entries + 1, event_types, entry.token)
 
 
 Decide = Callable[[LongRunningAction], Sequence[Event]]
@@ -57,44 +57,46 @@ async def select_journal(journal: Journal, saga: str) -> Journal:
 
 
 class Actions:
-    """The actions of one log. Every method raises `LogUnavailable` when that does not answer.
+    """Reads and updates the LRAs in one decision log.
 
-    A change may then stand or not: ask for it again, which changes nothing twice.
+    Every method raises `LogUnavailable` if the log does not respond. A change may then have been
+    applied or not; retrying is safe.
     """
 
     def __init__(self, journal: Journal) -> None:
         self.journal = without_payload_codec(journal)
 
     async def begin(self, run: RunId, began: Began, *events: Event) -> Standing | None:
-        """Begin an action; None if another one has begun under its id."""
-        nothing = Standing(run)
-        entry = nothing.entry((began, *events))
-        found = nothing.after(entry)
+        """Start an LRA; return None if another one already has this id."""
+        empty = Standing(run)
+        entry = empty.entry((began, *events))
+        updated = empty.after(entry)
         data = codec.encode(entry, run, 0)
-        ended_ms = entry.clock_ms if found.lra.is_over else None
+        ended_ms = entry.clock_ms if updated.lra.is_over else None
         await self.journal.start_saga(codec.start_of(run, began.client), data, ended_ms=ended_ms)
         first = await self.journal.entries(run, 0, 1)
-        return found if first and first[0] == data else None
+        return updated if first and first[0] == data else None
 
     async def entries(self, run: RunId, first: int = 0) -> list[Entry]:
-        """All from number `first` on; none if there is no such run.
+        """Return the entries from number `first` on; none if there is no such run.
 
-        Raises `ValueError` for what cannot be read here.
+        Raises:
+            ValueError: This version cannot read an entry.
         """
-        found: list[Entry] = []
+        decoded: list[Entry] = []
         while True:
-            part = await self.journal.entries(run, first + len(found), ENTRIES_A_READ)
-            for each in part:
-                found.append(codec.decode(each, run, first + len(found)))
-            if len(part) < ENTRIES_A_READ:
-                return found
+            page = await self.journal.entries(run, first + len(decoded), ENTRIES_A_READ)
+            for data in page:
+                decoded.append(codec.decode(data, run, first + len(decoded)))
+            if len(page) < ENTRIES_A_READ:
+                return decoded
 
-    async def read(self, known: Standing) -> Standing | None:
-        """Read on behind what is known; None if it is no action, or is forgotten."""
-        found = known
-        for entry in await self.entries(known.run, known.entries):
-            found = found.after(entry)
-        return found if found.lra.id else None
+    async def read(self, state: Standing) -> Standing | None:
+        """Apply the entries that follow `state`; return None if the run is purged or not an LRA."""
+        updated = state
+        for entry in await self.entries(state.run, state.entries):
+            updated = updated.after(entry)
+        return updated if updated.lra.id else None
 
     async def refresh(self, cached: Standing) -> Standing | None:
         """Like `read`, but start over if the journal was purged or restored since it was cached."""
@@ -104,23 +106,23 @@ class Actions:
                 return reduce(Standing.after, entries[1:], cached)
         return await self.read(Standing(cached.run))
 
-    async def change(self, known: Standing, decide: Decide) -> Standing | None:
-        """Append the events that are decided on; None if the action is forgotten.
+    async def change(self, state: Standing, decide: Decide) -> Standing | None:
+        """Append the events that `decide` returns; return None if the LRA has been purged.
 
-        If somebody else has written meanwhile, `decide` is asked again, of what stands then. It may
-        raise, and then nothing is written.
+        After a concurrent write, `decide` is called again with the new state. If it raises, nothing
+        is written.
         """
         while True:
-            events = tuple(decide(known.lra))
-            if not events or Done in known.said:
-                return known
-            entry = known.entry(events)
-            found = known.after(entry)
-            data = codec.encode(entry, known.run, known.entries)
-            ended_ms = entry.clock_ms if found.lra.is_over else None
-            stands = await self.journal.append(known.run, known.entries, data, ended_ms=ended_ms)
-            if stands is None:
+            events = tuple(decide(state.lra))
+            if not events or Done in state.said:
+                return state
+            entry = state.entry(events)
+            updated = state.after(entry)
+            data = codec.encode(entry, state.run, state.entries)
+            ended_ms = entry.clock_ms if updated.lra.is_over else None
+            stored = await self.journal.append(state.run, state.entries, data, ended_ms=ended_ms)
+            if stored is None:
                 return None
-            if stands == data:
-                return found
-            known = known.after(codec.decode(stands, known.run, known.entries))
+            if stored == data:
+                return updated
+            state = state.after(codec.decode(stored, state.run, state.entries))

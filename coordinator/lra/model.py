@@ -1,7 +1,6 @@
-"""A long running action: the events of its journal, and the state that they add up to.
+"""The journal events of a long running action (LRA), and the state derived from them.
 
-`LongRunningAction.after` is the only place where an event changes anything. Nothing here reads a
-clock or does I/O.
+Events change state only in `LongRunningAction.apply`. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ from syncpoint.participants.lra.wire import (
 
 
 class Way(StrEnum):
-    """How an action was told to end."""
+    """The outcome requested for an LRA."""
 
     CLOSE = "close"
     CANCEL = "cancel"
 
 
 class Task(StrEnum):
-    """What a participant is to be asked next."""
+    """The callback to send to a participant next."""
 
     COMPLETE = "complete"
     COMPENSATE = "compensate"
@@ -37,11 +36,11 @@ class Task(StrEnum):
     AFTER = "after"
 
 
-# Events. A later version may add fields at the end of each.
+# Journal events. Later versions may append fields to each.
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
-    """The first event. `id` and `parent` are URLs; `due_ms` is 0 without a time limit."""
+    """The first event. `id` and `parent` are URLs; `due_ms` is 0 if there is no time limit."""
 
     id: str
     client: str = ""
@@ -50,7 +49,10 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
 
 
 class Joined(msgspec.Struct, frozen=True, array_like=True, tag="joined"):
-    """A participant, whose number is how many joined before; `nested` is the id of an action."""
+    """A participant has joined; participants are numbered from 0 in join order.
+
+    `nested` is set to its id if the participant is a nested LRA.
+    """
 
     links: Links = Links()
     data: str = ""
@@ -58,29 +60,36 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="joined"):
 
 
 class Left(msgspec.Struct, frozen=True, array_like=True, tag="left"):
+    """A participant has left and receives no more callbacks."""
+
     number: int
 
 
 class Moved(msgspec.Struct, frozen=True, array_like=True, tag="moved"):
-    """A participant is called back elsewhere from now on."""
+    """A participant has changed its callback URLs."""
 
     number: int
     links: Links
 
 
 class Noted(msgspec.Struct, frozen=True, array_like=True, tag="noted"):
-    """A participant has other data of its own, which every callback brings back to it."""
+    """A participant has replaced the data that every callback passes back to it."""
 
     number: int
     data: str
 
 
 class Limited(msgspec.Struct, frozen=True, array_like=True, tag="limited"):
+    """The LRA's deadline has changed; 0 removes it."""
+
     due_ms: int
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True, tag="told"):
-    """How it is to end. `settled` says that its parent ends that way too; `cause` is for people."""
+    """Close or cancel was requested.
+
+    `settled` means that the parent has the same final outcome. `cause` is for display.
+    """
 
     way: Way
     settled: bool = False
@@ -88,15 +97,15 @@ class Told(msgspec.Struct, frozen=True, array_like=True, tag="told"):
 
 
 class Driven(msgspec.Struct, frozen=True, array_like=True, tag="driven"):
-    """This member calls the participants from now on; any other stops."""
+    """`member` sends the callbacks from now on, and any previous owner must stop."""
 
     member: MemberId
 
 
 class Answered(msgspec.Struct, frozen=True, array_like=True, tag="answered"):
-    """What is known of a participant; `why` is the last answer that was none.
+    """A participant's last known status. `why` describes the last inconclusive response.
 
-    `status_url` is where it wants to be asked, if it gave no such link when it joined.
+    `status_url` is where to poll it, if it gave no status link when it joined.
     """
 
     number: int
@@ -106,19 +115,19 @@ class Answered(msgspec.Struct, frozen=True, array_like=True, tag="answered"):
 
 
 class Forgotten(msgspec.Struct, frozen=True, array_like=True, tag="forgotten"):
-    """A participant knows that it need not remember the action any more."""
+    """A participant has confirmed the `forget` callback."""
 
     number: int
 
 
 class Notified(msgspec.Struct, frozen=True, array_like=True, tag="notified"):
-    """A participant knows how the action ended."""
+    """A participant has confirmed the `after` callback, which reports the final status."""
 
     number: int
 
 
 class Acknowledged(msgspec.Struct, frozen=True, array_like=True, tag="acknowledged"):
-    """A person has seen that it failed, which ends it."""
+    """An operator has acknowledged the LRA's failure, which finishes it."""
 
     by: str
 
@@ -142,7 +151,7 @@ _FAILED = (ParticipantStatus.FAILED_TO_COMPLETE, ParticipantStatus.FAILED_TO_COM
 
 
 class Participant(msgspec.Struct, frozen=True):
-    """One participant, or a nested action, which takes part in its parent like one."""
+    """The state of one participant. A nested LRA is a participant of its parent."""
 
     links: Links = Links()
     data: str = ""
@@ -190,11 +199,11 @@ class Participant(msgspec.Struct, frozen=True):
         """Whether it has to be sent `after` once the action has ended."""
         return bool(self.links.after) and not self.is_notified
 
-    def has_ended(self, way: Way) -> bool:
-        """Whether nothing has to be asked of it any more to close, or to cancel, the action."""
+    def has_ended(self, outcome: Way) -> bool:
+        """Return whether the participant needs no further call to reach `outcome`."""
         if self.has_left or self.has_failed:
             return True
-        if way is Way.CLOSE:
+        if outcome is Way.CLOSE:
             ended = (ParticipantStatus.COMPLETED, ParticipantStatus.COMPENSATED)
             return self.status in ended or not (self.nested or self.links.complete)
         is_compensated = self.status is ParticipantStatus.COMPENSATED
@@ -212,7 +221,7 @@ class Tally(msgspec.Struct, frozen=True):
     to_notify: int = 0
 
     def add(self, participant: Participant, sign: int = 1) -> Tally:
-        """Count a participant in, or with `sign` -1 out."""
+        """Return the counts with a participant added, or removed if `sign` is -1."""
         if participant.has_left:
             return self
         return Tally(
@@ -226,11 +235,11 @@ class Tally(msgspec.Struct, frozen=True):
 
 
 class LongRunningAction(msgspec.Struct, frozen=True):
-    """`way` is None while it is active.
+    """The state of an LRA. `way` is the requested outcome, or None while it is active.
 
-    A nested action that was closed can still be cancelled until its parent ends: it is *settled*
-    when nothing can change its way any more. `was_provisional` says that it was closed before.
-    `cause` is why it was told to end, if that is known.
+    A closed nested LRA can still be cancelled until its parent ends. It is *settled* once its
+    outcome is final. `was_provisional` means that it was closed before being settled. `cause` is
+    why the outcome was requested, if known.
     """
 
     id: str = ""
@@ -249,11 +258,11 @@ class LongRunningAction(msgspec.Struct, frozen=True):
     """The numbers of the participants that have not left, by `Participant.key`."""
 
     def after(self, events: Iterable[Event]) -> LongRunningAction:
-        """The state when these have happened too."""
-        found = self
+        """Return the state that results from applying `events`."""
+        state = self
         for event in events:
-            found = found._after(event)
-        return found
+            state = state._after(event)
+        return state
 
     def _after(self, event: Event) -> LongRunningAction:
         match event:
@@ -287,8 +296,8 @@ class LongRunningAction(msgspec.Struct, frozen=True):
                 changed = {"links": links}
             case Noted(_, data):
                 changed = {"data": data}
-            case Answered(number, status, why, status_url):
-                changed = {"status": status, "why": why}
+            case Answered(number, status, error, status_url):
+                changed = {"status": status, "why": error}
                 if status_url:
                     links = self.participants[number].links
                     changed["links"] = msgspec.structs.replace(links, status=status_url)
@@ -301,8 +310,8 @@ class LongRunningAction(msgspec.Struct, frozen=True):
         new = participants[event.number] = msgspec.structs.replace(old, **changed)
         if isinstance(event, Left | Moved):
             numbers = self._reindex(event.number, old, new)
-        tally = self.tally.add(old, -1).add(new)
-        return self._with(participants=tuple(participants), tally=tally, numbers=numbers)
+        counts = self.tally.add(old, -1).add(new)
+        return self._with(participants=tuple(participants), tally=counts, numbers=numbers)
 
     def _reindex(
         self, number: int, old: Participant | None, new: Participant
@@ -314,13 +323,13 @@ class LongRunningAction(msgspec.Struct, frozen=True):
             numbers[new.key] = (*numbers.get(new.key, ()), number)
         return numbers
 
-    def _told(self, told: Told) -> LongRunningAction:
+    def _told(self, request: Told) -> LongRunningAction:
         if self.is_settled:
             return self
-        is_settled = told.settled or told.way is Way.CANCEL or not self.parent
+        is_settled = request.settled or request.way is Way.CANCEL or not self.parent
         return self._with(
-            way=told.way,
-            cause=told.cause or self.cause,
+            way=request.way,
+            cause=request.cause or self.cause,
             is_settled=is_settled,
             was_provisional=self.was_provisional or not is_settled,
         )
@@ -337,7 +346,7 @@ class LongRunningAction(msgspec.Struct, frozen=True):
 
     @property
     def is_ending(self) -> bool:
-        """It was told how, and some participant has not done so."""
+        """True if an outcome was requested and some participant has not reached it."""
         return self.status in (ActionStatus.CLOSING, ActionStatus.CANCELLING)
 
     @property
@@ -346,13 +355,13 @@ class LongRunningAction(msgspec.Struct, frozen=True):
 
     @property
     def is_over(self) -> bool:
-        """Nothing will happen to it any more; a failed one waits until a person has seen it."""
+        """True if nothing more will happen. A failed LRA must be acknowledged first."""
         has_ended = self.is_settled and not self.is_ending and not self.has_tasks
         return has_ended and (not self.has_failed or bool(self.acknowledged_by))
 
     @property
     def has_tasks(self) -> bool:
-        """Whether some participant has to be called."""
+        """True if some participant still has to be called."""
         if self.way is None:
             return False
         if self.is_ending or self.tally.failures_to_forget:
@@ -361,23 +370,23 @@ class LongRunningAction(msgspec.Struct, frozen=True):
         return self.is_settled and bool(must_forget or self.tally.to_notify)
 
     def task_of(self, number: int) -> Task | None:
-        """What to ask of a participant now."""
-        each = self.participants[number]
-        if self.way is None or each.has_left:
+        """Return the callback that is due for a participant, if any."""
+        participant = self.participants[number]
+        if self.way is None or participant.has_left:
             return None
-        if not each.has_ended(self.way):
+        if not participant.has_ended(self.way):
             return Task.COMPLETE if self.way is Way.CLOSE else Task.COMPENSATE
-        if each.must_forget_failure:
+        if participant.must_forget_failure:
             return Task.FORGET
         if not self.is_settled or self.is_ending:
             return None
-        if self.was_provisional and each.must_forget_completion:
+        if self.was_provisional and participant.must_forget_completion:
             return Task.FORGET
-        return Task.AFTER if each.must_be_notified else None
+        return Task.AFTER if participant.must_be_notified else None
 
 
 _STATUSES = {
     Way.CLOSE: (ActionStatus.CLOSING, ActionStatus.CLOSED, ActionStatus.FAILED_TO_CLOSE),
     Way.CANCEL: (ActionStatus.CANCELLING, ActionStatus.CANCELLED, ActionStatus.FAILED_TO_CANCEL),
 }
-"""While some participant has not ended, when all have, and when one has failed."""
+"""For each outcome, the status while in progress, after success and after a failure."""

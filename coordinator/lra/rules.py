@@ -1,7 +1,7 @@
-"""What may be asked of a long running action as it stands, and which events then happen.
+"""Pure state transitions of an LRA: each function validates a request and returns its events.
 
-Each function takes the state that the whole journal tells. Its events are appended as the next
-entry, so that nothing has happened in between; if another entry stands there, ask again.
+The input is the state of the whole journal, and the events must be appended as the very next entry.
+If another entry gets there first, call the function again with the new state.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ PARTICIPANTS_MAX = 1000
 NESTING_MAX = 10
 """Levels below a top-level action. An id contains those of all its ancestors."""
 SKIPPED = "skipped: "
-"""Starts the `why` of a participant that an operator has skipped."""
+"""Prefix of the `why` of a participant that an operator has skipped."""
 
 
 class Refused(Exception):
-    """It cannot be had; `status` is the one that the protocol has for that."""
+    """A rejected LRA request. `status` is the HTTP status that the protocol specifies."""
 
-    def __init__(self, status: int, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
         self.status = status
 
 
 def begin_nested(lra: LongRunningAction, nested: str) -> list[Event]:
-    """Another action begins inside this one."""
+    """Register a nested LRA as a participant of this one. Idempotent."""
     if lra.numbers.get(Participant(nested=nested).key):
         return []
     _refuse_unless_active(lra)
@@ -55,7 +55,7 @@ def begin_nested(lra: LongRunningAction, nested: str) -> list[Event]:
 
 
 def join(lra: LongRunningAction, links: Links, data: str, due_ms: int) -> list[Event]:
-    """Enlist a participant, once; one that joins again may have moved, or bring other data."""
+    """Enlist a participant. Joining again updates its links and data."""
     number = number_of(lra, links)
     if number is None:
         is_listener = bool(links.after and not links.compensate)
@@ -70,12 +70,12 @@ def join(lra: LongRunningAction, links: Links, data: str, due_ms: int) -> list[E
 
 
 def number_of(lra: LongRunningAction, links: Links) -> int | None:
-    """The participant that is called back there to undo its work, or to hear of the end."""
+    """Return the number of the participant with this `compensate` or `after` link, if any."""
     return min(lra.numbers.get(Participant(links).key, ()), default=None)
 
 
 def leave(lra: LongRunningAction, number: int | None) -> list[Event]:
-    """A participant is not to be called any more."""
+    """Remove a participant, so that it receives no callbacks."""
     _refuse_unless_active(lra)
     if number is None or not 0 <= number < len(lra.participants):
         raise Refused(400, f"no such participant has joined {lra.id}")
@@ -83,33 +83,35 @@ def leave(lra: LongRunningAction, number: int | None) -> list[Event]:
 
 
 def move(lra: LongRunningAction, number: int, links: Links) -> list[Event]:
-    """A participant is to be called elsewhere, also while the action ends."""
+    """Change a participant's callback URLs. Also allowed while the LRA is ending."""
     return [] if lra.participants[number].links == links else [Moved(number, links)]
 
 
 def renew(lra: LongRunningAction, due_ms: int) -> list[Event]:
-    """Give it more time; 0 takes its limit away. An earlier time changes nothing."""
+    """Extend the deadline, or remove it if `due_ms` is 0. An earlier deadline is ignored."""
     _refuse_unless_active(lra)
     is_later = due_ms == 0 or due_ms > lra.due_ms
     return [Limited(due_ms)] if is_later and due_ms != lra.due_ms else []
 
 
-def end(lra: LongRunningAction, way: Way, *, settled: bool = False, cause: str = "") -> list[Event]:
-    """Close or cancel it. `settled` is what its parent says, when that ends the same way.
+def end(
+    lra: LongRunningAction, outcome: Way, *, settled: bool = False, cause: str = ""
+) -> list[Event]:
+    """Request close or cancel. `settled` means that the parent has the same final outcome.
 
-    What was told before stands; only a closed one that is nested can still be cancelled.
+    The first request wins, except that a closed nested LRA can still be cancelled.
     """
     if lra.way is None:
-        return [Told(way, settled, cause)]
+        return [Told(outcome, settled, cause)]
     if lra.is_settled:
         return []
-    if way is Way.CANCEL or settled:
-        return [Told(way, settled, cause)]
+    if outcome is Way.CANCEL or settled:
+        return [Told(outcome, settled, cause)]
     return []
 
 
 def note(lra: LongRunningAction, links: Links, data: str) -> list[Event]:
-    """What a participant wants to get back, sent along with the order to end."""
+    """Store the participant data that was sent with a close or cancel request."""
     number = number_of(lra, links)
     return [] if number is None else _note(lra, number, data)
 
@@ -119,7 +121,7 @@ def _note(lra: LongRunningAction, number: int, data: str) -> list[Event]:
 
 
 def acknowledge(lra: LongRunningAction, by: str) -> list[Event]:
-    """A person has seen that it failed, and needs it no more."""
+    """Acknowledge a failed LRA, so that it can finish."""
     if lra.acknowledged_by:
         return []
     if not lra.has_failed:
@@ -144,9 +146,9 @@ def skip(lra: LongRunningAction, number: int, by: str, reason: str) -> list[Even
         Forgotten(number),
         Notified(number),
     ]
-    after = lra.after(events)
-    if after.has_failed and all(
-        other.why.startswith(SKIPPED) for other in after.participants if other.has_failed
+    updated = lra.after(events)
+    if updated.has_failed and all(
+        other.why.startswith(SKIPPED) for other in updated.participants if other.has_failed
     ):
         events.append(Acknowledged(by))
     return events
@@ -162,7 +164,7 @@ def _refuse_if_full(lra: LongRunningAction) -> None:
 
 
 def _limit(lra: LongRunningAction, due_ms: int) -> list[Event]:
-    """Of two time limits the earlier one counts."""
+    """Apply a deadline if it is earlier than the current one."""
     is_earlier = due_ms and (lra.due_ms == 0 or due_ms < lra.due_ms)
     return [Limited(due_ms)] if is_earlier and lra.way is None else []
 

@@ -14,10 +14,10 @@ from syncpoint.saga.model import Skipped, StepId
 
 async def list_failing_participants(journal: Journal, run: RunId) -> list[int]:
     """Return the numbers of the participants whose last callback failed and is being retried."""
-    standing = await Actions(journal).read(Standing(run))
-    if standing is None:
+    state = await Actions(journal).read(Standing(run))
+    if state is None:
         return []
-    lra = standing.lra
+    lra = state.lra
     return [n for n, member in enumerate(lra.participants) if member.why and lra.task_of(n)]
 
 
@@ -42,17 +42,17 @@ async def skip_participant(
         ValueError: The journal cannot be read.
     """
     actions = Actions(journal)
-    standing = await actions.read(Standing(run))
-    if standing is None:
+    state = await actions.read(Standing(run))
+    if state is None:
         return None
-    judgement = Judgement("")
+    result = Judgement("")
 
     def decide(lra: LongRunningAction) -> list[Event]:
-        nonlocal judgement
-        judgement, events = _judge(lra, step.strip(), by, reason)
+        nonlocal result
+        result, events = _judge(lra, step.strip(), by, reason)
         return [] if dry_run else events
 
-    return None if await actions.change(standing, decide) is None else judgement
+    return None if await actions.change(state, decide) is None else result
 
 
 def _judge(
@@ -74,7 +74,7 @@ def _judge(
     (number,) = matches
     try:
         events = rules.skip(lra, number, by, reason)
-    except Refused as refused:
-        return Judgement(str(refused), contradicts=True), []
+    except Refused as rejection:
+        return Judgement(str(rejection), contradicts=True), []
     message = f"no longer calls participant {number}, and is {lra.after(events).status}"
     return Judgement(message, Skipped(StepId(str(number)), by, reason)), events

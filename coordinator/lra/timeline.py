@@ -1,4 +1,4 @@
-"""An action as people see it beside sagas: its participants are the steps."""
+"""Present an LRA in the saga views, with its participants as the steps."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from syncpoint.saga.timeline import Failure, Said, StepLine, Timeline, Work, rea
 
 
 def read_actions(entries: Sequence[Entry]) -> Timeline:
-    """The timeline of a whole journal; raises `ProtocolError` for one that makes no sense."""
-    line = read_timeline(
-        model.Entry(model.Token(each.token.hex()), each.clock_ms, each.events) for each in entries
+    """Build the timeline of an LRA's journal; raise `ProtocolError` if it is inconsistent."""
+    timeline = read_timeline(
+        model.Entry(model.Token(lra_entry.token.hex()), lra_entry.clock_ms, lra_entry.events)
+        for lra_entry in entries
     )
-    lra, steps, told_ms = LongRunningAction(), list[StepLine](), 0
+    lra, steps, requested_ms = LongRunningAction(), list[StepLine](), 0
     for entry in entries:
         before, lra = lra, lra.after(entry.actions)
         changed = list(range(len(steps), len(lra.participants)))
@@ -34,20 +35,22 @@ def read_actions(entries: Sequence[Entry]) -> Timeline:
                 changed.append(event.number)
             if isinstance(event, Answered) and event.why.startswith(SKIPPED):
                 by, _, reason = event.why.removeprefix(SKIPPED).partition(": ")
-                line.said.append(Said(entry.clock_ms, by, f"skip {event.number}", reason))
+                timeline.said.append(Said(entry.clock_ms, by, f"skip {event.number}", reason))
             elif isinstance(event, Answered) and event.why:
                 work = steps[event.number].compensation or steps[event.number]
                 work.failures.append(Failure(entry.clock_ms, event.why))
             elif isinstance(event, Acknowledged) and not _is_resume(entry):
-                line.said.append(Said(entry.clock_ms, event.by, "acknowledge", ""))
+                timeline.said.append(Said(entry.clock_ms, event.by, "acknowledge", ""))
         if lra.way is not before.way:
-            told_ms, changed = entry.clock_ms, list(range(len(steps)))
+            requested_ms, changed = entry.clock_ms, list(range(len(steps)))
         if lra.way is not None:
             for number in changed:
-                _follow(steps[number], lra.participants[number], lra.way, told_ms, entry.clock_ms)
-    line.said.sort(key=lambda said: said.at_ms)
-    line.steps, line.owner, line.cause = steps, lra.owner, lra.cause or line.cause
-    return line
+                _follow(
+                    steps[number], lra.participants[number], lra.way, requested_ms, entry.clock_ms
+                )
+    timeline.said.sort(key=lambda action: action.at_ms)
+    timeline.steps, timeline.owner, timeline.cause = steps, lra.owner, lra.cause or timeline.cause
+    return timeline
 
 
 def _is_resume(entry: Entry) -> bool:
@@ -57,27 +60,29 @@ def _is_resume(entry: Entry) -> bool:
 def _joined(number: int, participant: Participant, clock_ms: int) -> StepLine:
     # Readers see names but not arguments, and a query string may hold business data.
     query = "" if participant.nested else participant.url.partition("?")[2]
-    given = {"data": participant.data, "query": query}
-    arguments = {name: value for name, value in given.items() if value}
+    fields = {"data": participant.data, "query": query}
+    arguments = {name: value for name, value in fields.items() if value}
     return StepLine(
         clock_ms, "succeeded", clock_ms, step=str(number), name=participant.name,
         arguments=arguments, result=str(participant.status),
     )  # fmt: skip
 
 
-def _follow(step: StepLine, each: Participant, way: Way, told_ms: int, clock_ms: int) -> None:
-    """Bring the line of a participant up to date, once it is to end."""
-    has_ended = each.has_ended(way)
-    if way is Way.CANCEL:
+def _follow(
+    step: StepLine, participant: Participant, outcome: Way, requested_ms: int, clock_ms: int
+) -> None:
+    """Update a participant's step after an outcome has been requested."""
+    has_ended = participant.has_ended(outcome)
+    if outcome is Way.CANCEL:
         if step.compensation is None:
-            step.compensation = Work(told_ms)
+            step.compensation = Work(requested_ms)
         work, ended = step.compensation, "compensated"
     else:
         work, ended = step, "succeeded"
-        step.result = str(each.status)
+        step.result = str(participant.status)
     if not has_ended:
         work.state, work.ended_ms = "running", None
     elif work.state == "running" or work.ended_ms is None:
-        work.state, work.ended_ms = "failed" if each.has_failed else ended, clock_ms
-        if each.has_failed:
-            step.error = str(each.status)
+        work.state, work.ended_ms = "failed" if participant.has_failed else ended, clock_ms
+        if participant.has_failed:
+            step.error = str(participant.status)

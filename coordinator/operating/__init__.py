@@ -1,6 +1,6 @@
-"""What an operator sees and may do: one model for command line, HTTP API and dashboard.
+"""Operator views and actions, shared by the CLI, the HTTP API and the dashboard.
 
-`picture` gathers all transactions and `examining` one of them, `next_step` says what becomes of it;
-`resolving` and `acknowledging` do what only a person may decide. `sagas` and `checking` are the
-same for sagas and for settings.
+`collect` builds a `snapshot` of all transactions, `detail` describes one, and `next_action`
+explains what will happen to it. `resolve` and `acknowledge` apply operator decisions. `sagas`,
+`locks` and `check` cover sagas, locks and configuration.
 """

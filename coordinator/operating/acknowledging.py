@@ -1,8 +1,8 @@
-"""A person has dealt with what ended against the decision, and says so.
+"""Acknowledge incidents that an operator has dealt with, such as heuristic outcomes.
 
-For `syncpoint forget` and for the dashboard. What is still prepared is never forgotten: it has to
-be resolved. The word is recorded before the incident is dropped, so that who acknowledged it can be
-asked later.
+Used by `syncpoint forget` and the dashboard. A branch that is still prepared cannot be
+acknowledged; it must be resolved. The operator's decision is recorded before the incident is
+deleted, so its author can be traced.
 """
 
 from __future__ import annotations
@@ -31,7 +31,13 @@ logger = logging.getLogger("syncpoint.commands")
 
 
 class Acknowledged(msgspec.Struct):
-    """What was acknowledged, and why each of the others was not; `known` is False for no such."""
+    """Result of acknowledging a transaction's incidents.
+
+    Attributes:
+        known: False if there is no such transaction; `status` then says why.
+        forgotten: The acknowledged incidents.
+        left: For each other incident's gid, why it cannot be acknowledged.
+    """
 
     known: bool = True
     status: Status | None = None
@@ -47,18 +53,21 @@ async def acknowledge(
     *,
     dry_run: bool = False,
 ) -> Acknowledged:
-    """Acknowledge every incident of it that has ended; the coordinator is open.
+    """Acknowledge every incident of a transaction whose branch is no longer prepared.
 
-    With `dry_run` only told is what would be acknowledged. Raises `LogUnavailable`.
+    The coordinator must be open. With `dry_run`, nothing is changed.
+
+    Raises:
+        LogUnavailable: The log did not respond.
     """
-    picture = await look(coordinator, only=transaction)
-    if picture.view(transaction) is None:
+    snapshot = await look(coordinator, only=transaction)
+    if snapshot.view(transaction) is None:
         return Acknowledged(known=False, status=await coordinator.status(transaction))
     result = Acknowledged()
     log = coordinator.engine().log
-    for incident in picture.incidents.get(transaction, ()):
-        if why := _why_not(incident, picture):
-            result.left[incident.gid] = why
+    for incident in snapshot.incidents.get(transaction, ()):
+        if problem := _why_not(incident, snapshot):
+            result.left[incident.gid] = problem
             continue
         if not dry_run:
             await give_word(log, incident.gid, None, reason, by)
@@ -86,22 +95,24 @@ async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) 
     return incident
 
 
-def _why_not(incident: Incident, picture: Picture) -> str:
-    """Why it cannot be acknowledged yet; empty if it can. What has ended always can."""
+def _why_not(incident: Incident, snapshot: Picture) -> str:
+    """Return why an incident cannot be acknowledged yet, or an empty string if it can."""
     xid = Xid.parse(incident.gid)
     if incident.kind is not None or xid is None:
         return ""
-    if not picture.answered(incident.participant):
-        why = picture.unreachable.get(incident.participant, "it is not configured here")
-        return f"{shown_incident(incident)} may still be prepared: {incident.participant}: {why}"
-    if all(str(each.xid) != incident.gid for each in picture.held.get(xid.transaction, ())):
+    if not snapshot.answered(incident.participant):
+        problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
+        return (
+            f"{shown_incident(incident)} may still be prepared: {incident.participant}: {problem}"
+        )
+    if all(str(branch.xid) != incident.gid for branch in snapshot.held.get(xid.transaction, ())):
         return ""
     commands = " or ".join(f"`{command}`" for command in to_type(incident))
-    return f"{shown_incident(incident)} is still prepared: end it with {commands}"
+    return f"{shown_incident(incident)} is still prepared: resolve it with {commands}"
 
 
 def shown_incident(incident: Incident) -> str:
-    """Which branch it is about, and what happened to it."""
+    """Describe an incident: the branch or server, and what happened to it."""
     if is_server_incident(incident.gid):
         return f"{incident.participant}, {incident_kind(incident)}"
     branch = incident.gid.rpartition(":")[2]

@@ -1,8 +1,8 @@
-"""Every participant and the log say what is set against what is needed.
+"""Check the configuration of every participant and of the decision log.
 
-For `syncpoint check` and for the dashboard. No log is opened, none joined and nothing changed, so
-that it runs beside services and before the first one. All participants are asked at once, each
-finds for itself, and none stops the others.
+Used by `syncpoint check` and the dashboard. The log is neither opened nor joined and nothing is
+modified, so the checks can run alongside services or before the first one starts. Participants are
+checked concurrently and independently.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ from syncpoint.saga import Sagas
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """One participant, or the log, and what was found there."""
+    """The findings for one participant or the decision log."""
 
     name: str
     findings: Sequence[Finding]
 
 
 class Report(msgspec.Struct, frozen=True):
-    """`daemon` is about the table [serve], for who has read it."""
+    """The results of all checks. `daemon` covers `[serve]`, if the caller has loaded it."""
 
     log: Checked
     participants: Sequence[Checked]
     daemon: Checked | None = None
 
     def count(self, level: Level) -> int:
-        return sum(finding.level is level for each in self.all for finding in each.findings)
+        return sum(finding.level is level for result in self.all for finding in result.findings)
 
     @property
     def all(self) -> Sequence[Checked]:
@@ -57,75 +57,85 @@ class Report(msgspec.Struct, frozen=True):
 
 
 async def check(coordinator: Coordinator) -> Report:
-    """Ask all of them; the coordinator need not be open."""
+    """Check the log and all participants. The coordinator need not be open."""
     log, _ = open_log(coordinator.log_url)
-    found = await _check_log(log, coordinator.settings)
-    compared: dict[str, list[Finding]] = {}
-    if coordinator.is_closed:  # else they were compared when it was opened
-        binding = Binding(found.log or LogId("0" * 16), draw_member_id(), coordinator.cluster)
-        compared = await _compared(coordinator, binding, found.home)
-    behind = _behind_barriers(coordinator)
+    log_check = await _check_log(log, coordinator.settings)
+    identity_findings: dict[str, list[Finding]] = {}
+    if coordinator.is_closed:  # an open coordinator has already compared them
+        binding = Binding(log_check.log or LogId("0" * 16), draw_member_id(), coordinator.cluster)
+        identity_findings = await _compared(coordinator, binding, log_check.home)
+    barrier_names = _behind_barriers(coordinator)
     checks = [
-        _check_participant(each, found.log, coordinator.settings, has_barriers=each.name in behind)
-        for each in coordinator.participants
+        _check_participant(
+            item, log_check.log, coordinator.settings, has_barriers=item.name in barrier_names
+        )
+        for item in coordinator.participants
     ]
-    checked = [
-        Checked(each.name, [*each.findings, *compared.get(each.name, ())])
-        for each in await asyncio.gather(*checks)
+    results = [
+        Checked(item.name, [*item.findings, *identity_findings.get(item.name, ())])
+        for item in await asyncio.gather(*checks)
     ]
-    return Report(Checked("decision log", found.findings), checked)
+    return Report(Checked("decision log", log_check.findings), results)
 
 
 async def _compared(
-    coordinator: Coordinator, binding: Binding, home: Home | None
+    coordinator: Coordinator, binding: Binding, log_location: Home | None
 ) -> dict[str, list[Finding]]:
-    """By participant, a finding where one before it, or the log, is in the same place."""
-    seconds, participants = coordinator.settings.scan_timeout, coordinator.participants
-    asked = (_identity(each, binding, seconds) for each in participants)
-    alike: dict[str, list[Participant]] = {}
-    found: dict[str, list[Finding]] = {each.name: [] for each in participants}
+    """Return findings for participants that share a resource with an earlier one or the log."""
+    timeout, participants = coordinator.settings.scan_timeout, coordinator.participants
+    identities = (_identity(member, binding, timeout) for member in participants)
+    by_identity: dict[str, list[Participant]] = {}
+    findings: dict[str, list[Finding]] = {member.name: [] for member in participants}
     try:
-        for participant, identity in zip(participants, await asyncio.gather(*asked), strict=True):
-            others = alike.setdefault(identity, [])
+        for participant, identity in zip(
+            participants, await asyncio.gather(*identities), strict=True
+        ):
+            others = by_identity.setdefault(identity, [])
             try:
                 await refuse_one_resource(participant, others if identity else (), identity)
             except ConfigurationError as error:
-                told, _, fix = str(error).partition(". Fix: ")
-                found[participant.name].append(Finding("identity", Level.MUST_CHANGE, told, fix))
+                message, _, fix = str(error).partition(". Fix: ")
+                findings[participant.name].append(
+                    Finding("identity", Level.MUST_CHANGE, message, fix)
+                )
             others.append(participant)
-            if home and isinstance(participant, Carrier) and identity == home.identity:
-                found[participant.name].append(await _beside_the_log(participant, home))
+            if (
+                log_location
+                and isinstance(participant, Carrier)
+                and identity == log_location.identity
+            ):
+                findings[participant.name].append(await _beside_the_log(participant, log_location))
     finally:
-        await asyncio.gather(*(each.close() for each in participants), return_exceptions=True)
-    return found
+        await asyncio.gather(*(member.close() for member in participants), return_exceptions=True)
+    return findings
 
 
-async def _beside_the_log(participant: Carrier, home: Home) -> Finding:
-    if await participant.may_carry(home):
+async def _beside_the_log(participant: Carrier, log_location: Home) -> Finding:
+    if await participant.may_carry(log_location):
         message = "the decision log is in this database: its own commits record the decisions"
         return Finding("decision log", Level.OK, message)
     message = (
         "the decision log is in this database, but its commits cannot record the decisions, which "
         "would save a write and a prepared branch each time"
     )
-    fix = "let its role write there: `syncpoint log create --role ROLE`, as a role that may"
+    fix = "grant its role write access: run `syncpoint log create --role ROLE` as a privileged role"
     return Finding("decision log", Level.NOTE, message, fix)
 
 
-async def _identity(participant: Participant, binding: Binding, seconds: float) -> str:
-    """Which resource it is, as only opening it tells; empty where that does not succeed."""
+async def _identity(participant: Participant, binding: Binding, timeout: float) -> str:
+    """Open a participant to get its resource identity; return an empty string on failure."""
     try:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout):
             return await participant.open(binding)
     except Exception:
-        return ""  # its own check is what says why
+        return ""  # the participant's own check reports the cause
 
 
 def _behind_barriers(coordinator: Coordinator) -> set[str]:
-    """The participants that steps of sagas name as their barrier."""
-    sagas = [each for each in coordinator.companions if isinstance(each, Sagas)]
-    barriers = [step.options.barrier for each in sagas for step in each.steps.values()]
-    return {each.name for each in barriers if each is not None}
+    """Return the names of the participants that saga steps use as a barrier."""
+    sagas = [item for item in coordinator.companions if isinstance(item, Sagas)]
+    barriers = [step.options.barrier for item in sagas for step in item.steps.values()]
+    return {item.name for item in barriers if item is not None}
 
 
 async def _check_log(log: Log, settings: Settings) -> LogCheck:

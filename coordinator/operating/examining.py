@@ -1,6 +1,6 @@
-"""Everything about one transaction: what the log says, and what each resource really holds.
+"""Full details of one transaction: its log record and the state of each branch at its resource.
 
-For `syncpoint show` and for the dashboard. Nothing is driven and nothing changed.
+Used by `syncpoint show` and the dashboard. Nothing is modified.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from syncpoint.coordinator.transaction.asked import split
 
 
 class ShownBranch(msgspec.Struct, frozen=True):
-    """One branch: `recorded` is what the record says, `holds` what its participant has now.
+    """One branch: `recorded` is its state in the log, and `holds` its state at the participant.
 
-    `details` are what else the resource tells of it: see `Holding`.
+    `details` is further resource-specific information; see `Holding`.
     """
 
     participant: str
@@ -42,15 +42,15 @@ class ShownBranch(msgspec.Struct, frozen=True):
 
 
 class ShownWaiter(Waiter, frozen=True, kw_only=True):
-    """A session that waits for one of its branches."""
+    """A database session that is blocked by one of a transaction's branches."""
 
     participant: str
 
 
 class Waiting(msgspec.Struct):
-    """Who waits for the branches of a transaction, by the participants that were asked.
+    """The sessions blocked by a transaction, as reported by the `asked` participants.
 
-    `unknown` are those that did not say, and why.
+    `unknown` maps participants that could not report to the reason.
     """
 
     asked: set[str] = msgspec.field(default_factory=set)
@@ -59,21 +59,21 @@ class Waiting(msgspec.Struct):
 
 
 class Told(msgspec.Struct):
-    """What resources say of the branches in their own words; `unknown` as for `Waiting`."""
+    """Branch states as reported by the resources; `unknown` maps failed queries to the reason."""
 
     holdings: dict[BranchId, Holding] = msgspec.field(default_factory=dict)
     unknown: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 class Answers(msgspec.Struct, frozen=True):
-    """What the participants of one transaction were asked beside what they hold."""
+    """The diagnostics collected from a transaction's participants."""
 
     waiting: Waiting = msgspec.field(default_factory=Waiting)
     told: Told = msgspec.field(default_factory=Told)
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """Everything about one transaction; `decision` is what the log says, or nothing."""
+    """Full details of a transaction. `decision` is the decision in the log, or "nothing"."""
 
     view: View
     decision: str
@@ -85,7 +85,7 @@ class Shown(msgspec.Struct, frozen=True):
 
 
 def parse_id(text: str) -> TransactionId:
-    """The id that a command was given; raises `ConfigurationError` for what is none."""
+    """Parse a transaction id given by an operator, or raise `ConfigurationError`."""
     try:
         return parse_transaction_id(text)
     except ValueError as error:
@@ -93,7 +93,7 @@ def parse_id(text: str) -> TransactionId:
 
 
 class Examined(msgspec.Struct, frozen=True):
-    """What was found; without `shown` there is no such transaction, and `status` tells why."""
+    """Result of a lookup. If `detail` is None, the transaction is unknown and `status` says why."""
 
     picture: Picture
     shown: Shown | None
@@ -101,31 +101,31 @@ class Examined(msgspec.Struct, frozen=True):
 
 
 async def examine(coordinator: Coordinator, transaction: TransactionId) -> Examined:
-    """Ask everybody about one transaction; the coordinator is open. Raises `LogUnavailable`."""
-    picture = await look(coordinator, only=transaction)
-    view = picture.view(transaction)
+    """Collect a transaction's details from an open coordinator, or raise `LogUnavailable`."""
+    snapshot = await look(coordinator, only=transaction)
+    view = snapshot.view(transaction)
     if view is None:
-        return Examined(picture, None, await coordinator.status(transaction))
-    held = picture.held.get(transaction, ())
-    record = picture.records.get(transaction)
+        return Examined(snapshot, None, await coordinator.status(transaction))
+    held = snapshot.held.get(transaction, ())
+    record = snapshot.records.get(transaction)
     named = () if record is None else record.decision.named
-    # Those of the record have their tokens.
-    every = {branch.id: branch for branch in (*held, *named)}
+    # Prefer the record's branches, which carry their tokens.
+    branches = {branch.id: branch for branch in (*held, *named)}
     engine = coordinator.engine()
     waiting = await _ask_who_waits(engine, held)
-    answers = Answers(waiting, await _ask_what_is_held(engine, every.values()))
-    # Of what is prepared and older than the log remembers nothing is presumed.
+    reports = Answers(waiting, await _ask_what_is_held(engine, branches.values()))
+    # Abort is not presumed for a prepared branch older than the log's horizon.
     forgotten = (
         record is None
         and not view.why_unreadable
         and await coordinator.status(transaction) is Status.FORGOTTEN
     )
-    following = next_step(view, record, picture, coordinator.settings, forgotten=forgotten)
-    return Examined(picture, _put_together(view, picture, answers, following))
+    next_action = next_step(view, record, snapshot, coordinator.settings, forgotten=forgotten)
+    return Examined(snapshot, _put_together(view, snapshot, reports, next_action))
 
 
 def why_none(status: Status | None) -> str:
-    """Why nothing is known of an id."""
+    """Explain why nothing is known about a transaction id."""
     if status is Status.FORGOTTEN:
         return "it is older than what the log keeps, and no participant holds a branch of it"
     return (
@@ -135,19 +135,19 @@ def why_none(status: Status | None) -> str:
 
 
 async def _ask_what_is_held(engine: Engine, branches: Collection[Branch]) -> Told:
-    told = Told()
+    report = Told()
     names = {branch.participant for branch in branches} & engine.participants.keys()
     for name in sorted(names):
         participant = engine.participants[name]
         if not isinstance(participant, ShowsHoldings):
             continue
         try:
-            found = await participant.holdings([b for b in branches if b.participant == name])
+            holdings = await participant.holdings([b for b in branches if b.participant == name])
         except Exception as error:
-            told.unknown[name] = one_line(error) or type(error).__name__
+            report.unknown[name] = one_line(error) or type(error).__name__
             continue
-        told.holdings |= {each.branch: each for each in found}
-    return told
+        report.holdings |= {holding.branch: holding for holding in holdings}
+    return report
 
 
 async def _ask_who_waits(engine: Engine, held: Sequence[Branch]) -> Waiting:
@@ -160,41 +160,41 @@ async def _ask_who_waits(engine: Engine, held: Sequence[Branch]) -> Waiting:
             continue
         waiting.asked.add(name)
         try:
-            found = await participant.waiting([each for each in held if each.participant == name])
+            waiters = await participant.waiting([item for item in held if item.participant == name])
         except Exception as error:
             waiting.unknown[name] = one_line(error) or type(error).__name__
             continue
         waiting.waiters += [
-            ShownWaiter(**msgspec.structs.asdict(each), participant=name) for each in found
+            ShownWaiter(**msgspec.structs.asdict(item), participant=name) for item in waiters
         ]
     return waiting
 
 
-def _put_together(view: View, picture: Picture, answers: Answers, following: Next) -> Shown:
-    record = picture.records.get(view.transaction)
-    acknowledged = picture.acknowledged(view.transaction)
+def _put_together(view: View, snapshot: Picture, reports: Answers, next_action: Next) -> Shown:
+    record = snapshot.records.get(view.transaction)
+    acknowledged = snapshot.acknowledged(view.transaction)
     branches = []
-    for each in view.branches:
-        holding = answers.told.holdings.get(BranchId(each.branch))
+    for branch in view.branches:
+        holding = reports.told.holdings.get(BranchId(branch.branch))
         branches.append(
             ShownBranch(
-                each.participant,
-                each.branch,
-                "unreadable" if view.why_unreadable else _recorded(each, record, acknowledged),
-                _holds(each, picture, view, answers) if holding is None else holding.state,
-                each.evidence,
+                branch.participant,
+                branch.branch,
+                "unreadable" if view.why_unreadable else _recorded(branch, record, acknowledged),
+                _holds(branch, snapshot, view, reports) if holding is None else holding.state,
+                branch.evidence,
                 {} if holding is None else dict(holding.details),
             )
         )
-    nothing = "unreadable" if view.why_unreadable else "nothing"
+    fallback = "unreadable" if view.why_unreadable else "nothing"
     return Shown(
         view,
-        nothing if record is None else _decision(record),
+        fallback if record is None else _decision(record),
         0 if record is None else len(split(record.attachment)[0]),
         branches,
-        answers,
-        picture.words.get(view.transaction, []),
-        following,
+        reports,
+        snapshot.words.get(view.transaction, []),
+        next_action,
     )
 
 
@@ -206,21 +206,21 @@ def _decision(record: Record) -> str:
 def _recorded(branch: BranchView, record: Record | None, acknowledged: Collection[str]) -> str:
     if record is None:
         return "nothing"
-    if all(branch.branch != each.id for each in record.decision.named):
+    if all(branch.branch != recorded.id for recorded in record.decision.named):
         return "not named"
     if branch.branch not in record.ended:
         return "to be ended"
     return "acknowledged" if branch.branch in acknowledged else "ended"
 
 
-def _holds(branch: BranchView, picture: Picture, view: View, answers: Answers) -> str:
-    """In our words, where the resource has none of its own."""
-    held = picture.held.get(view.transaction, ())
-    if any(branch.branch == each.id for each in held):
-        return "open" if branch.participant in answers.told.unknown else "prepared"
-    if branch.participant in picture.unreachable:
+def _holds(branch: BranchView, snapshot: Picture, view: View, reports: Answers) -> str:
+    """Describe a branch's state at a resource that did not report one itself."""
+    held = snapshot.held.get(view.transaction, ())
+    if any(branch.branch == held_branch.id for held_branch in held):
+        return "open" if branch.participant in reports.told.unknown else "prepared"
+    if branch.participant in snapshot.unreachable:
         return "unknown: unreachable"
-    if branch.participant not in picture.configured:
+    if branch.participant not in snapshot.configured:
         return "unknown: not configured"
     if branch.state in ("working", "undecided"):
         return f"unknown: {branch.state}"

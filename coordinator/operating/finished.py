@@ -1,4 +1,4 @@
-"""What has ended, as far as the decision log keeps it, and as far as somebody reads on."""
+"""Lazy iteration over the finished transactions that the decision log retains."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from syncpoint.coordinator.operating.picture import Picture, State, View, view_o
 
 SPAN_MS_FIRST = 1_000
 READ_FIRST = 100
-"""Mostly no more is wanted than a table has rows."""
+"""Most callers need only one screen of results."""
 
 
 class Which(StrEnum):
-    """What a filter leaves: the states, and the outcomes of what is finished."""
+    """Filter value: a transaction state, or the outcome of a finished transaction."""
 
     IN_FLIGHT = "in-flight"
     IN_DOUBT = "in-doubt"
@@ -34,66 +34,71 @@ class Which(StrEnum):
 
     @property
     def is_over(self) -> bool:
-        """It asks for what is finished, which is shown with the newest first."""
+        """True if the filter selects finished transactions, which are listed newest first."""
         return self in (Which.FINISHED, Which.COMMITTED, Which.ABORTED)
 
     def has(self, view: View) -> bool:
-        """Whether this transaction is one of them."""
+        """Return whether a transaction matches this filter."""
         outcome = view.phase if view.state is State.FINISHED else ""
         return self.value in (view.state.value, outcome)
 
 
 async def views_beside(
-    log: Housekeeping, picture: Picture, *, backwards: bool
+    log: Housekeeping, snapshot: Picture, *, backwards: bool
 ) -> AsyncIterator[View]:
-    """What the picture shows, and between it all that has ended, in the order of their ids.
+    """Yield a snapshot's transactions merged with the log's finished ones, in id order.
 
-    `backwards` puts the newest first. The log is read a page at a time, as it is asked for.
+    `backwards` yields the newest first. The log is read page by page on demand.
     """
-    shown = deque(reversed(picture.views) if backwards else picture.views)
+    pending = deque(reversed(snapshot.views) if backwards else snapshot.views)
     records: AsyncIterator[Record | Unreadable]
     records = newest_first(log, None) if backwards else every_record(log, unfinished_only=False)
     async for record in records:
         id = record.transaction
-        while shown and (shown[0].transaction > id if backwards else shown[0].transaction < id):
-            yield shown.popleft()
-        is_shown = bool(shown) and shown[0].transaction == id
-        if not is_shown and (isinstance(record, Unreadable) or record.finished):
-            yield view_of_record(record, picture.configured, picture.members)
-    for view in shown:
+        while pending and (
+            pending[0].transaction > id if backwards else pending[0].transaction < id
+        ):
+            yield pending.popleft()
+        is_in_snapshot = bool(pending) and pending[0].transaction == id
+        if not is_in_snapshot and (isinstance(record, Unreadable) or record.finished):
+            yield view_of_record(record, snapshot.configured, snapshot.members)
+    for view in pending:
         yield view
 
 
 async def newest_first(log: Housekeeping, before: TransactionId | None) -> AsyncIterator[Record]:
-    """Every finished record that is older than `before`, or every one. Raises `LogUnavailable`.
+    """Yield finished records newest first, only those older than `before` if it is given.
 
-    A log is read forwards only. So it is read by spans of time, from the latest to the earliest,
-    which are halved where they hold more than is read at once, and doubled where they hold little.
+    A log can only be scanned forwards, so this reads time windows from the latest to the earliest.
+    A window is halved if it overflows a page and doubled if it is sparse.
+
+    Raises:
+        LogUnavailable: The log did not respond.
     """
     oldest = (await log.scan(None, 1, unfinished_only=False)).records
     if not oldest:
         return
     until = await _end(log) if before is None else before
-    span_ms, most = SPAN_MS_FIRST, min(READ_FIRST, PAGE)
+    window_ms, limit = SPAN_MS_FIRST, min(READ_FIRST, PAGE)
     while until > oldest[0].transaction:
-        since = id_floor(id_time_ms(until) - span_ms)
-        page = await log.scan(since, most, unfinished_only=False)
-        found = [each for each in page.records if each.transaction < until]
-        if len(found) == most and span_ms > 1:  # there may be more
-            span_ms //= 2
+        since = id_floor(id_time_ms(until) - window_ms)
+        page = await log.scan(since, limit, unfinished_only=False)
+        records = [candidate for candidate in page.records if candidate.transaction < until]
+        if len(records) == limit and window_ms > 1:  # there may be more
+            window_ms //= 2
             continue
-        for record in reversed(found):
+        for record in reversed(records):
             if isinstance(record, Record) and record.finished:
                 yield record
         until = since
-        if len(found) < most / 4:
-            span_ms *= 2
-        elif most < PAGE:  # who reads on wants more
-            most, span_ms = min(2 * most, PAGE), 2 * span_ms
+        if len(records) < limit / 4:
+            window_ms *= 2
+        elif limit < PAGE:  # the caller keeps reading, so use larger pages
+            limit, window_ms = min(2 * limit, PAGE), 2 * window_ms
 
 
 async def _end(log: Housekeeping) -> TransactionId:
-    """An id behind all that stand, also those of members whose clocks are ahead."""
+    """Return an id above all recorded ones, including those of members with fast clocks."""
     at_ms, ahead_ms = now_ms(), SPAN_MS_FIRST
     while (await log.scan(id_floor(at_ms), 1, unfinished_only=False)).records:
         at_ms, ahead_ms = at_ms + ahead_ms, 2 * ahead_ms

@@ -1,4 +1,4 @@
-"""Who holds which lock, since when, and who waits for it; and how a person frees one."""
+"""List distributed locks with their holders and waiters, and release them forcibly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from syncpoint.coordinator.model import LOCKS, Claim, MemberId, TransactionId, i
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """A process that waits for a lock, for so many seconds so far."""
+    """A process that has been waiting for a lock for `seconds`."""
 
     member: MemberId
     process: str
@@ -21,10 +21,10 @@ class Waiting(msgspec.Struct, frozen=True):
 
 
 class LockView(msgspec.Struct, frozen=True):
-    """A lock that is held. `holder` is who has it, in words; `run` is set where it is a saga.
+    """A held lock. `holder` describes its holder, and `run` is set if that is a saga.
 
-    `seconds_left` is how long a holder without a sign of life is still respected. `version` changes
-    when it is renewed or changes hands.
+    `seconds_left` is how long the lock outlasts a holder that stops sending heartbeats. `version`
+    changes when the lock is renewed or acquired by another holder.
     """
 
     name: str
@@ -39,8 +39,8 @@ class LockView(msgspec.Struct, frozen=True):
 
 
 async def held_locks(log: Log, members: Members) -> list[LockView]:
-    """All of them, by name. What a dead process or an ended saga has left is free."""
-    found: list[LockView] = []
+    """Return all held locks by name. Locks of dead processes and finished sagas count as free."""
+    views: list[LockView] = []
     after, alive = "", await members.alive()
     holders: dict[MemberId, Beat | None] = dict(alive)
     while True:
@@ -51,48 +51,48 @@ async def held_locks(log: Log, members: Members) -> list[LockView]:
             if held.member not in holders and rules.run_of(held.member) is None:
                 holders[held.member] = await members.find_holder(held.member)
             if (view := await _view(log, alive, name, held, holders.get(held.member))) is not None:
-                found.append(view)
+                views.append(view)
         if len(page) < PAGE:
-            return found
+            return views
         after = list(page)[-1]
 
 
 async def _view(
-    log: Log, alive: Mapping[MemberId, Beat], name: str, held: Attempt, beat: Beat | None
+    log: Log, alive: Mapping[MemberId, Beat], name: str, held: Attempt, heartbeat: Beat | None
 ) -> LockView | None:
     run = rules.run_of(held.member)
     if (
-        beat is not None
+        heartbeat is not None
         and held.member not in alive
-        and not rules.seconds_left(held, beat.clock_ms)
+        and not rules.seconds_left(held, heartbeat.clock_ms)
     ):
-        return None  # its holder is silent and its ttl has ended
-    if (beat is None) if run is None else not await taking.goes_on(log, run):
+        return None  # the holder is unresponsive and its TTL has expired
+    if (heartbeat is None) if run is None else not await taking.goes_on(log, run):
         return None
     since_ms = id_time_ms(held.transaction)
     return LockView(
         name=name,
-        holder=f"saga run {run}" if beat is None else _process(beat),
+        holder=f"saga run {run}" if heartbeat is None else _process(heartbeat),
         member=held.member,
         run=run or "",
         since_ms=since_ms,
         token=since_ms,
-        seconds_left=None if beat is None else rules.seconds_left(held, beat.clock_ms),
+        seconds_left=None if heartbeat is None else rules.seconds_left(held, heartbeat.clock_ms),
         version=f"{held.transaction}+{held.timeout_ms}",
         waiting=[
-            Waiting(member, _process(each), each.awaits[name])
-            for member, each in alive.items()
-            if name in each.awaits
+            Waiting(member, _process(waiter_heartbeat), waiter_heartbeat.awaits[name])
+            for member, waiter_heartbeat in alive.items()
+            if name in waiter_heartbeat.awaits
         ],
     )
 
 
-def _process(beat: Beat) -> str:
-    return f"process {beat.process} of {beat.host}"
+def _process(heartbeat: Beat) -> str:
+    return f"process {heartbeat.process} of {heartbeat.host}"
 
 
 async def free(log: Log, view: LockView) -> bool:
-    """Take it from its holder, whose transactions under it abort; False if it changed meanwhile."""
+    """Release a lock, aborting its holder's transactions under it; False if it has changed."""
     held = (await log.read_key(Claim(LOCKS, view.name))).attempt
     if held is None or f"{held.transaction}+{held.timeout_ms}" != view.version:
         return False
@@ -100,5 +100,5 @@ async def free(log: Log, view: LockView) -> bool:
 
 
 def ticket_of(view: LockView) -> TransactionId:
-    """What its holder has in the log."""
+    """Return the id under which the holder's claim is stored in the log."""
     return TransactionId(view.version.partition("+")[0])

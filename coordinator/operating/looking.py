@@ -1,8 +1,8 @@
-"""Asks everybody which transactions are in flight and in doubt.
+"""Collect a snapshot of the in-flight and in-doubt transactions.
 
-The members say what they drive, each participant which branches it really holds, the log what is
-unfinished and what needs a person. Nothing is driven and nothing changed. What ends while they are
-asked, one after the other, may still be shown.
+Members report the transactions that they run, participants the branches that they hold, and the log
+its unfinished records and incidents. Nothing is modified. The sources are read one after another,
+so a transaction that finishes meanwhile may still appear.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from syncpoint.coordinator.participant import ShowsHoldings
 
 VIEWS_AT_ONCE = 500
 ASKED_AGAIN = 200
-"""Of so many that were undecided the log is asked again at each look."""
+"""Number of transactions whose missing log record is checked again per snapshot."""
 
 
 async def look(
@@ -32,158 +32,169 @@ async def look(
     only: TransactionId | None = None,
     former: Picture | None = None,
 ) -> Picture:
-    """Ask everybody; transactions oldest first, or `only` one, whatever its state, if it is known.
+    """Query the participants, the log and the members, and return transactions oldest first.
 
-    `finished_too` keeps those that have ended and of which somebody else than the log still tells.
-    Who looks again and again gives the `former` picture, so that a look costs little more than what
-    has changed since. That an abort was recorded may then be noticed late; a commit never is.
+    Args:
+        coordinator: An open coordinator, with or without a sweep.
+        include_finished: Keep finished transactions that a source other than the log's records
+            still reports.
+        only: Restrict the snapshot to this transaction, whatever its state.
+        previous: The previous snapshot, which makes the cost roughly proportional to what has
+            changed. A recorded abort may then be noticed late; a commit never is.
 
-    The coordinator is open, with a sweep or without. Raises `LogUnavailable`.
+    Raises:
+        LogUnavailable: The log did not respond.
     """
     engine = coordinator.engine()
     former = former or Picture()
-    found = Picture(
-        {each.name for each in coordinator.participants},
+    snapshot = Picture(
+        {item.name for item in coordinator.participants},
         coordinator.unreachable,
-        {name for name, each in engine.participants.items() if isinstance(each, ShowsHoldings)},
+        {name for name, item in engine.participants.items() if isinstance(item, ShowsHoldings)},
         turn=former.turn + 1,
     )
-    # In this order: what a participant holds is judged by what was recorded since, and an owner
-    # that is not there at last is dead, and not just starting.
-    await _ask_participants(engine, found, former, only)
-    await _read_incidents(engine.log, found)
+    # The order matters: branches are evaluated against records read after them, and an owner that
+    # is missing in the last step is dead rather than still starting.
+    await _ask_participants(engine, snapshot, former, only)
+    await _read_incidents(engine.log, snapshot)
     if only is None:
-        await _scan_log(engine.log, found)
-    await _ask_members(engine, found)
+        await _scan_log(engine.log, snapshot)
+    await _ask_members(engine, snapshot)
     if finished_too or only:
-        await _read_words(engine.log, found)
-    _keep_what_is_final(found, former)
-    news = _news(found, former)
+        await _read_words(engine.log, snapshot)
+    _keep_what_is_final(snapshot, former)
+    changed = _news(snapshot, former)
     if only is None:
-        wanted = {each for each in news | _in_turn(former) if _is_only_named(each, found)}
-        news |= await _read(engine.log, found, wanted)
+        to_read = {item for item in changed | _in_turn(former) if _is_only_named(item, snapshot)}
+        changed |= await _read(engine.log, snapshot, to_read)
     else:
-        news = {only}
-        await _read(engine.log, found, news)
-    found.views = [each for each in former.views if each.transaction not in news]
-    for number, transaction in enumerate(filter(found.knows, news), 1):
-        view = view_of(transaction, found)
+        changed = {only}
+        await _read(engine.log, snapshot, changed)
+    snapshot.views = [item for item in former.views if item.transaction not in changed]
+    for number, transaction in enumerate(filter(snapshot.knows, changed), 1):
+        view = view_of(transaction, snapshot)
         if finished_too or view.state is not State.FINISHED or only is not None:
-            found.views.append(view)
+            snapshot.views.append(view)
         if number % VIEWS_AT_ONCE == 0:
-            await asyncio.sleep(0)  # a daemon answers others meanwhile
-    found.views.sort(key=attrgetter("transaction"))
-    found.news = news
-    found.services = len(found.members.keys() - {engine.member}) + engine.sweeps
-    return found
+            await asyncio.sleep(0)  # let the daemon serve other requests
+    snapshot.views.sort(key=attrgetter("transaction"))
+    snapshot.news = changed
+    snapshot.services = len(snapshot.members.keys() - {engine.member}) + engine.sweeps
+    return snapshot
 
 
 async def _ask_participants(
-    engine: Engine, found: Picture, former: Picture, only: TransactionId | None
+    engine: Engine, snapshot: Picture, previous: Picture, only: TransactionId | None
 ) -> None:
     scans, failures = await scan_participants(engine)
-    found.unreachable = {
-        name: why.removeprefix(f"{name} cannot be reached: ")  # which is said wherever it is shown
-        for name, why in {**found.unreachable, **failures}.items()
+    snapshot.unreachable = {
+        name: reason.removeprefix(
+            f"{name} cannot be reached: "
+        )  # callers add this prefix themselves
+        for name, reason in {**snapshot.unreachable, **failures}.items()
     }
-    found.scanned = {
+    snapshot.scanned = {
         branch
         for branches in scans.values()
         for branch in branches
         if only is None or branch.xid.transaction == only
     }
-    held = found.held = dict(former.held)
-    for branch in former.scanned - found.scanned:
-        left = tuple(each for each in held.pop(branch.xid.transaction) if each != branch)
-        if left:
-            held[branch.xid.transaction] = left
-    for branch in found.scanned - former.scanned:
-        there = (*held.get(branch.xid.transaction, ()), branch)
-        held[branch.xid.transaction] = tuple(sorted(there, key=attrgetter("participant", "id")))
+    held = snapshot.held = dict(previous.held)
+    for branch in previous.scanned - snapshot.scanned:
+        remaining = tuple(other for other in held.pop(branch.xid.transaction) if other != branch)
+        if remaining:
+            held[branch.xid.transaction] = remaining
+    for branch in snapshot.scanned - previous.scanned:
+        combined = (*held.get(branch.xid.transaction, ()), branch)
+        held[branch.xid.transaction] = tuple(sorted(combined, key=attrgetter("participant", "id")))
 
 
-async def _read_incidents(log: Log, found: Picture) -> None:
+async def _read_incidents(log: Log, snapshot: Picture) -> None:
     for incident in await log.incidents():
         xid = Xid.parse(incident.gid)
         if xid is not None:
-            found.incidents.setdefault(xid.transaction, []).append(incident)
+            snapshot.incidents.setdefault(xid.transaction, []).append(incident)
         elif is_restore(incident):
-            found.server_incidents.append(incident)
-    found.server_incidents += pending_promotions(await log.remembered())
+            snapshot.server_incidents.append(incident)
+    snapshot.server_incidents += pending_promotions(await log.remembered())
 
 
-async def _scan_log(log: Log, found: Picture) -> None:
+async def _scan_log(log: Log, snapshot: Picture) -> None:
     async for record in every_record(log):
         if isinstance(record, Unreadable):
-            found.unreadable[record.transaction] = record.why
+            snapshot.unreadable[record.transaction] = record.why
         else:
-            found.records[record.transaction] = record
+            snapshot.records[record.transaction] = record
 
 
-async def _read_words(log: Log, found: Picture) -> None:
-    for word in await log.words():
-        xid = Xid.parse(word.subject)
-        about = TransactionId(word.subject) if xid is None else xid.transaction
-        found.words.setdefault(about, []).append(word)
+async def _read_words(log: Log, snapshot: Picture) -> None:
+    for decision in await log.words():
+        xid = Xid.parse(decision.subject)
+        transaction = TransactionId(decision.subject) if xid is None else xid.transaction
+        snapshot.words.setdefault(transaction, []).append(decision)
 
 
-async def _ask_members(engine: Engine, found: Picture) -> None:
-    found.members = await engine.members.alive()
-    for member, beat in found.members.items():
-        found.in_flight.update({each.transaction: (member, each) for each in beat.in_flight})
+async def _ask_members(engine: Engine, snapshot: Picture) -> None:
+    snapshot.members = await engine.members.alive()
+    for member, heartbeat in snapshot.members.items():
+        snapshot.in_flight.update(
+            {flight.transaction: (member, flight) for flight in heartbeat.in_flight}
+        )
 
 
-def _is_only_named(transaction: TransactionId, found: Picture) -> bool:
-    """Whether others have told of it, and the log has not."""
-    return not (transaction in found.records or transaction in found.unreadable) and found.knows(
-        transaction
-    )
+def _is_only_named(transaction: TransactionId, snapshot: Picture) -> bool:
+    """Return whether some source reports the transaction but no log record was read for it."""
+    return not (
+        transaction in snapshot.records or transaction in snapshot.unreadable
+    ) and snapshot.knows(transaction)
 
 
-def _keep_what_is_final(found: Picture, former: Picture) -> None:
-    """What the scan of the log passes over, since nothing is left to do: it stands as it stood."""
-    for transaction in former.records.keys() - found.records.keys():
-        if former.records[transaction].finished and _is_only_named(transaction, found):
-            found.records[transaction] = former.records[transaction]
-    for transaction in former.unreadable.keys() - found.unreadable.keys():
-        if _is_only_named(transaction, found):
-            found.unreadable[transaction] = former.unreadable[transaction]
+def _keep_what_is_final(snapshot: Picture, previous: Picture) -> None:
+    """Reuse finished and unreadable records, which the log scan skips and which cannot change."""
+    for transaction in previous.records.keys() - snapshot.records.keys():
+        if previous.records[transaction].finished and _is_only_named(transaction, snapshot):
+            snapshot.records[transaction] = previous.records[transaction]
+    for transaction in previous.unreadable.keys() - snapshot.unreadable.keys():
+        if _is_only_named(transaction, snapshot):
+            snapshot.unreadable[transaction] = previous.unreadable[transaction]
 
 
-def _news(found: Picture, former: Picture) -> set[TransactionId]:
-    """The transactions of which somebody says something else than in the former picture."""
+def _news(snapshot: Picture, previous: Picture) -> set[TransactionId]:
+    """Return the transactions for which any source has changed since the previous snapshot."""
     if any(
-        set(getattr(former, name)) != set(getattr(found, name))
+        set(getattr(previous, name)) != set(getattr(snapshot, name))
         for name in ("configured", "unreachable", "unclear")
     ):
-        return {each.transaction for each in former.views}.union(*found.told)
-    news = {branch.xid.transaction for branch in found.scanned ^ former.scanned}
+        return {item.transaction for item in previous.views}.union(*snapshot.told)
+    changed = {branch.xid.transaction for branch in snapshot.scanned ^ previous.scanned}
     for name in ("records", "unreadable", "incidents", "in_flight"):
-        before, now = getattr(former, name), getattr(found, name)
-        news |= before.keys() - now.keys()
-        news.update(each for each, told in now.items() if before.get(each) != told)
-    moved = former.members.keys() ^ found.members.keys()
-    if moved:
-        news.update(each.transaction for each in former.views if each.owner in moved)
-    return news
+        before, now = getattr(previous, name), getattr(snapshot, name)
+        changed |= before.keys() - now.keys()
+        changed.update(item for item, value in now.items() if before.get(item) != value)
+    changed_members = previous.members.keys() ^ snapshot.members.keys()
+    if changed_members:
+        changed.update(item.transaction for item in previous.views if item.owner in changed_members)
+    return changed
 
 
-def _in_turn(former: Picture) -> set[TransactionId]:
-    """A few of all, at each look the next ones."""
-    turns = -(-len(former.views) // ASKED_AGAIN) or 1
-    first = former.turn % turns * ASKED_AGAIN
-    return {each.transaction for each in former.views[first : first + ASKED_AGAIN]}
+def _in_turn(previous: Picture) -> set[TransactionId]:
+    """Return the next batch of transactions to check again, in round-robin order."""
+    batch_count = -(-len(previous.views) // ASKED_AGAIN) or 1
+    first = previous.turn % batch_count * ASKED_AGAIN
+    return {view.transaction for view in previous.views[first : first + ASKED_AGAIN]}
 
 
-async def _read(log: Log, found: Picture, wanted: Iterable[TransactionId]) -> set[TransactionId]:
-    """What stands under these ids; returns those under which something does."""
-    news = set()
-    for standing in await asyncio.gather(*(read_one(log, each) for each in wanted)):
-        if standing is None:
+async def _read(
+    log: Log, snapshot: Picture, to_read: Iterable[TransactionId]
+) -> set[TransactionId]:
+    """Read records into the snapshot and return the ids for which one exists."""
+    changed = set()
+    for record in await asyncio.gather(*(read_one(log, transaction) for transaction in to_read)):
+        if record is None:
             continue
-        news.add(standing.transaction)
-        if isinstance(standing, Unreadable):
-            found.unreadable[standing.transaction] = standing.why
+        changed.add(record.transaction)
+        if isinstance(record, Unreadable):
+            snapshot.unreadable[record.transaction] = record.why
         else:
-            found.records[standing.transaction] = standing
-    return news
+            snapshot.records[record.transaction] = record
+    return changed

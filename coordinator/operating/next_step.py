@@ -1,6 +1,6 @@
-"""What happens to a transaction next: who does it, when, and what a person may type.
+"""Explain what happens next to a transaction: who acts, when, and with which commands.
 
-Pure: it says what the rules of the sweep, of the engine and of the log make of what `look` saw.
+These pure functions apply the rules of the sweep, the engine and the log to a snapshot.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 from syncpoint.coordinator.operating.picture import Picture, State, View
 
 BEATS = 3
-"""So many beats of a living member that do not list a transaction say that it has ended it."""
+"""A live member has finished a transaction if this many of its heartbeats do not list it."""
 
 
 class Actor(StrEnum):
+    """The party that acts next on a transaction."""
+
     OWNER = "owner"
     SWEEP = "sweep"
     PERSON = "person"
@@ -27,23 +29,23 @@ class Actor(StrEnum):
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """What a person may say of an incident: commit or rollback of its `branch`, or forget."""
+    """An operator's option for an incident: commit or rollback of `branch`, or forget."""
 
     verb: str
     branch: str = ""
 
     def command(self, transaction: TransactionId) -> str:
-        """How it is typed."""
+        """Return the CLI command for this choice."""
         if self.verb == "forget":
             return forget_command(transaction)
         return f"syncpoint resolve {transaction} --branch {self.branch} {self.verb} --reason TEXT"
 
 
 class Next(msgspec.Struct, frozen=True):
-    """`within_seconds` is when it happens at the latest, None where nothing tells.
+    """What happens next to a transaction.
 
-    `commands` are what a person types, in this order, or chooses from; `choices` are those that
-    deal with incidents, as values.
+    `within_seconds` is the longest delay, or null if unknown. `commands` are CLI commands to run in
+    order or to choose from. `choices` are the incident commands in structured form.
     """
 
     text: str
@@ -56,14 +58,14 @@ class Next(msgspec.Struct, frozen=True):
 def next_step(
     view: View,
     record: Record | None,
-    picture: Picture,
+    snapshot: Picture,
     settings: Settings,
     *,
     forgotten: bool = False,
 ) -> Next:
-    """What will happen to the transaction of this view.
+    """Describe what will happen to a transaction.
 
-    `forgotten` says that no record stands, and that the log keeps none any more of that age.
+    `forgotten` means that it has no record and is older than the log's horizon.
     """
     if view.why_unreadable:
         return Next(
@@ -73,37 +75,44 @@ def next_step(
             Actor.PERSON,
         )
     if view.state is State.NEEDS_PERSON:
-        return _person(view, picture)
+        return _person(view, snapshot)
     verdict = None if record is None else record.answer or record.decision.verdict
     if view.state is State.FINISHED:
-        return Next(_finished(view, verdict, picture), Actor.NOBODY)
-    end = {
+        return Next(_finished(view, verdict, snapshot), Actor.NOBODY)
+    outcome = {
         None: "is rolled back, unless a commit is recorded first",
         Verdict.ABORT: "is rolled back",
         Verdict.COMMIT: "is committed",
-        Verdict.DELEGATED: "ends as its last resource answers",
+        Verdict.DELEGATED: "follows the outcome of its last resource",
     }[verdict]
     if forgotten:
-        end = "is quarantined for a person, since the log has forgotten transactions of that age"
-    missing = sorted(each.participant for each in view.branches if each.state == "not configured")
+        outcome = (
+            "is quarantined for an operator, since the log has purged transactions of that age"
+        )
+    missing = sorted(
+        branch.participant for branch in view.branches if branch.state == "not configured"
+    )
     if missing:
-        return _not_configured(missing, end)
-    away = sorted({each.participant for each in view.branches} & picture.unreachable.keys())
+        return _not_configured(missing, outcome)
+    unreachable = sorted(
+        {branch.participant for branch in view.branches} & snapshot.unreachable.keys()
+    )
     if view.state is State.IN_FLIGHT:
-        return _in_flight(view, verdict, end + _once(away), picture, settings)
-    return _in_doubt(end, away, picture.services, settings)
+        return _in_flight(view, verdict, outcome + _once(unreachable), snapshot, settings)
+    return _in_doubt(outcome, unreachable, snapshot.services, settings)
 
 
 def to_type(incident: Incident) -> list[str]:
-    """The commands that deal with an incident which is still there, to choose one from."""
+    """Return the alternative CLI commands for an incident whose branch may still exist."""
     xid = Xid.parse(incident.gid)
-    return [each.command(xid.transaction) for each in choices_of(incident)] if xid else []
+    return [choice.command(xid.transaction) for choice in choices_of(incident)] if xid else []
 
 
 def choices_of(incident: Incident, *, gone: bool = False, word: Word | None = None) -> list[Choice]:
-    """What deals with an incident, to choose one from.
+    """Return an operator's options for an incident.
 
-    `gone` says that its participant holds the branch no more, `word` is the one that stands.
+    `gone` means that the participant no longer holds the branch. `decision` is the operator
+    decision already recorded for it.
     """
     xid = Xid.parse(incident.gid)
     if xid is None:
@@ -111,69 +120,73 @@ def choices_of(incident: Incident, *, gone: bool = False, word: Word | None = No
     if incident.kind is not None or gone:
         return [Choice("forget")]
     verdicts = ("commit", "rollback") if word is None else (_verb(word),)
-    return [Choice(each, xid.branch) for each in verdicts]
+    return [Choice(verb, xid.branch) for verb in verdicts]
 
 
 def forget_command(transaction: TransactionId) -> str:
     return f"syncpoint forget {transaction} --reason TEXT"
 
 
-def _verb(word: Word) -> str:
-    return "commit" if word.verdict is Verdict.COMMIT else "rollback"
+def _verb(decision: Word) -> str:
+    return "commit" if decision.verdict is Verdict.COMMIT else "rollback"
 
 
-def _person(view: View, picture: Picture) -> Next:
-    held = {str(branch.xid) for branch in picture.held.get(view.transaction, ())}
-    words = {
-        each.subject: each
-        for each in picture.words.get(view.transaction, ())
-        if each.verdict is not None
+def _person(view: View, snapshot: Picture) -> Next:
+    held = {str(branch.xid) for branch in snapshot.held.get(view.transaction, ())}
+    decisions = {
+        item.subject: item
+        for item in snapshot.words.get(view.transaction, ())
+        if item.verdict is not None
     }
-    incidents = picture.incidents.get(view.transaction, ())
+    incidents = snapshot.incidents.get(view.transaction, ())
     parts: list[str] = []
     choices: list[Choice] = []
     for incident in incidents:
-        gone = incident.gid not in held and picture.answered(incident.participant)
+        gone = incident.gid not in held and snapshot.answered(incident.participant)
         where = f"branch {incident.gid.rpartition(':')[2]} of {incident.participant}"
         if incident.kind is not None:
             parts.append(
-                f"{where} may have ended against the decision: compare the databases, mend them by "
-                "hand, then acknowledge it"
+                f"{where} may have ended against the decision: compare the databases, repair them "
+                "manually, then acknowledge it"
             )
         elif gone:
             parts.append(f"{where} is not prepared any more: compare, then acknowledge it")
-        elif incident.gid in words:
+        elif incident.gid in decisions:
             parts.append(
-                f"{where} has not done yet what {words[incident.gid].by} ordered: type it again"
+                f"{where} has not yet applied the decision of "
+                f"{decisions[incident.gid].by}: run the "
+                "command again"
             )
         else:
-            parts.append(f"compare the databases, then end {where} as the others have ended")
-        choices += choices_of(incident, gone=gone, word=words.get(incident.gid))
-    text = f"nothing by itself: {'; '.join(parts)}"
-    if held - {each.gid for each in incidents}:
-        text += "; its other branches are ended by the sweep"
+            parts.append(f"compare the databases, then give {where} the same outcome as the others")
+        choices += choices_of(incident, gone=gone, word=decisions.get(incident.gid))
+    text = f"nothing automatically: {'; '.join(parts)}"
+    if held - {item.gid for item in incidents}:
+        text += "; its other branches are resolved by the sweep"
     choices = list(dict.fromkeys(choices))
-    commands = [each.command(view.transaction) for each in choices]
+    commands = [item.command(view.transaction) for item in choices]
     return Next(text, Actor.PERSON, commands=commands, choices=choices)
 
 
-def _finished(view: View, verdict: Verdict | None, picture: Picture) -> str:
+def _finished(view: View, verdict: Verdict | None, snapshot: Picture) -> str:
     if verdict is None:
-        return "nothing: it has ended, and only what a person said about it is kept"
+        return "nothing: it has finished, and only the operator's decision is retained"
     ended = "committed" if verdict is Verdict.COMMIT else "rolled back"
-    places = {each.branch: each.participant for each in view.branches}
+    participants = {branch_view.branch: branch_view.participant for branch_view in view.branches}
     where = " and ".join(
-        f"in {places.get(branch, f'branch {branch}')} (acknowledged by {word.by}: {word.reason})"
-        for branch, word in picture.acknowledged(view.transaction).items()
+        f"in {participants.get(branch, f'branch {branch}')} (acknowledged by "
+        f"{decision.by}: {decision.reason})"
+        for branch, decision in snapshot.acknowledged(view.transaction).items()
     )
     where = f", except perhaps {where}" if where else " everywhere"
     return f"nothing: it has {ended}{where}, and its record is kept for a while"
 
 
-def _not_configured(missing: list[str], end: str) -> Next:
+def _not_configured(missing: list[str], outcome: str) -> Next:
     names = " and ".join(missing)
     return Next(
-        f"it {end} by a process that has {names}, which is not configured here: if no process has "
+        f"it {outcome} by a process that has {names}, which is not configured here: if no "
+        "process has "
         "it any more, put it back into the configuration and recover. No other transaction waits "
         "for it",
         Actor.SWEEP,
@@ -182,7 +195,7 @@ def _not_configured(missing: list[str], end: str) -> Next:
 
 
 def _in_flight(
-    view: View, verdict: Verdict | None, end: str, picture: Picture, settings: Settings
+    view: View, verdict: Verdict | None, outcome: str, snapshot: Picture, settings: Settings
 ) -> Next:
     if view.phase == "aborted" and view.seconds_left is not None:
         return Next(
@@ -193,57 +206,61 @@ def _in_flight(
         )
     if verdict is not None:
         return Next(
-            f"its owner tries again with pauses of up to {settings.retry_most:g} s, and a sweep "
-            f"every {settings.sweep_interval:g} s, until it {end}",
+            f"its owner retries with a backoff of up to {settings.retry_most:g} s, and a sweep "
+            f"every {settings.sweep_interval:g} s, until it {outcome}",
             Actor.OWNER,
             settings.retry_most,
         )
     abort = [f"syncpoint resolve {view.transaction} abort --reason TEXT"]
     if view.seconds_left is not None:
-        left = view.seconds_left
+        remaining = view.seconds_left
         return Next(
-            f"its owner goes on with it for at most {left:.0f} s; then it {end}. It can be "
-            "aborted now",
+            f"its owner continues it for at most {remaining:.0f} s; then it {outcome}. It "
+            "can be aborted "
+            "now",
             Actor.OWNER,
-            left,
+            remaining,
             abort,
         )
-    soon = BEATS * settings.beat_interval + 2 * settings.sweep_interval
-    if view.age_seconds > soon:
-        owner = picture.members[MemberId(view.owner)]
+    max_delay = BEATS * settings.beat_interval + 2 * settings.sweep_interval
+    if view.age_seconds > max_delay:
+        owner = snapshot.members[MemberId(view.owner)]
         return Next(
-            f"its owner, process {owner.process} of {owner.host}, lives but does not say that "
-            f"it works on it: it may hang. {settings.timeout_max:g} s after a sweep has first "
-            f"seen it, it {end}. To free its locks now abort it, or end that process",
+            f"its owner, process {owner.process} of {owner.host}, is alive but does not report it "
+            f"as running: it may hang. {settings.timeout_max:g} s after a sweep has first seen "
+            f"it, it {outcome}. To free its locks now, abort it or stop that process",
             Actor.SWEEP,
             commands=abort,
         )
     return Next(
-        f"its owner goes on with it if it is younger than a second; if it was left behind, it {end}"
-        f" within about {soon:g} s. It can be aborted now",
+        f"its owner continues it if it is younger than a second; if it was abandoned, it {outcome} "
+        f"within about {max_delay:g} s. It can be aborted now",
         Actor.OWNER,
-        soon,
+        max_delay,
         abort,
     )
 
 
-def _in_doubt(end: str, away: list[str], services: int, settings: Settings) -> Next:
-    every = settings.sweep_interval
+def _in_doubt(outcome: str, unreachable: list[str], services: int, settings: Settings) -> Next:
+    interval = settings.sweep_interval
     if not services:
-        wait = " --wait 60" if away else ""
+        wait = " --wait 60" if unreachable else ""
         return Next(
-            f"no service runs: with `syncpoint recover`, or once one does, it {end}{_once(away)}",
+            "no service runs: with `syncpoint recover`, or once one does, it "
+            f"{outcome}{_once(unreachable)}",
             Actor.PERSON,
             commands=[f"syncpoint recover{wait}"],
         )
-    if away:
+    if unreachable:
         return Next(
-            f"it is tried again by the sweep of a service, every {every:g} s: it {end}"
-            f"{_once(away)}",
+            f"it is tried again by the sweep of a service, every {interval:g} s: it {outcome}"
+            f"{_once(unreachable)}",
             Actor.SWEEP,
         )
-    return Next(f"with a sweep of a service, every {every:g} s, it {end}", Actor.SWEEP, every)
+    return Next(
+        f"with a sweep of a service, every {interval:g} s, it {outcome}", Actor.SWEEP, interval
+    )
 
 
-def _once(away: list[str]) -> str:
-    return f", once {' and '.join(away)} can be reached" if away else ""
+def _once(unreachable: list[str]) -> str:
+    return f", once {' and '.join(unreachable)} can be reached" if unreachable else ""

@@ -1,4 +1,7 @@
-"""The transactions in flight and in doubt, by what everybody says of them: see `looking`."""
+"""Snapshots of in-flight and in-doubt transactions, and the views derived from them.
+
+`admin.collect` gathers the data.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ ENDED = frozenset({"ended", "gone"})
 
 
 class State(StrEnum):
-    """Who has to do something about a transaction: its owner, recovery, a person, or nobody."""
+    """A transaction's state, by who must act next: its owner, recovery, an operator or no one."""
 
     IN_FLIGHT = "in-flight"
     IN_DOUBT = "in-doubt"
@@ -37,12 +40,12 @@ class State(StrEnum):
 
 
 class BranchView(msgspec.Struct, frozen=True, gc=False):
-    """A branch as its participant and the record tell.
+    """A branch as reported by its participant and the log record.
 
-    `state`: working (its owner says so), prepared (the participant holds it), open (it does, but
-    neither it nor a record tells that it has voted), ended (the record says so), gone (the record
-    does not say so yet, but the participant holds it no more), unreachable, not configured,
-    undecided (a last resource), quarantined, or a heuristic ending.
+    `state` is one of: working (according to its owner), prepared (held by the participant), open
+    (held, but not known to have voted), ended (according to the record), gone (no longer held, but
+    not yet recorded as ended), unreachable, not configured, undecided (a last resource),
+    quarantined, or a heuristic outcome.
     """
 
     participant: str
@@ -52,10 +55,10 @@ class BranchView(msgspec.Struct, frozen=True, gc=False):
 
 
 class View(msgspec.Struct, frozen=True, gc=False):
-    """One transaction. `owner` is the member that began it, empty when nothing tells who it was.
+    """An operator's view of one transaction.
 
-    `seconds_left` are those to its deadline, and `locks` the names under which it commits, where
-    its owner has published them.
+    `owner` is the member that started it, or empty if unknown. `seconds_left` (until its deadline)
+    and `locks` (under which it commits) are set only if the owner has published them.
     """
 
     transaction: TransactionId
@@ -70,7 +73,7 @@ class View(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def age_seconds(self) -> float:
-        """Since it began, by the clock that drew its id."""
+        """Seconds since the transaction started, according to the timestamp in its id."""
         return max(now_ms() - id_time_ms(self.transaction), 0) / 1000
 
     @property
@@ -79,44 +82,50 @@ class View(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def left_at(self) -> Set[str]:
-        """The participants where recovery has something to end, if it is in doubt."""
+        """The participants with unresolved branches, if the transaction is in doubt."""
         if self.state is not State.IN_DOUBT:
             return frozenset()
-        return {each.participant for each in self.branches if each.state not in ENDED}
+        return {branch.participant for branch in self.branches if branch.state not in ENDED}
 
     @property
     def standing(self) -> tuple[object, ...]:
-        """All of it that does not change by itself as time goes by."""
-        branches = tuple((each.participant, each.branch, each.state) for each in self.branches)
+        """The fields that do not change merely with the passage of time."""
+        branches = tuple(
+            (branch.participant, branch.branch, branch.state) for branch in self.branches
+        )
         return self.state, self.phase, self.owner_alive, branches
 
     @property
     def version(self) -> str:
-        """Changes with `standing`; who acts names the one that he has seen."""
-        told = repr((self.transaction, *self.standing)).encode()
-        return blake2s(told, digest_size=6).hexdigest()
+        """A hash of `state_key`, with which actions detect concurrent changes."""
+        encoded = repr((self.transaction, *self.standing)).encode()
+        return blake2s(encoded, digest_size=6).hexdigest()
 
     @property
     def is_passing(self) -> bool:
-        """A busy service always has some of these, and ends them by itself."""
+        """True for a young in-flight transaction, which will normally finish by itself."""
         return self.state is State.IN_FLIGHT and self.age_seconds < PUBLISHED_AFTER_SECONDS
 
     def as_plain(self) -> dict[str, Any]:
-        """For JSON, with what can be worked out."""
+        """Return a JSON-compatible dict that includes the derived fields."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
         return plain | {"age_seconds": self.age_seconds, "ended": self.ended}
 
 
 class Picture(msgspec.Struct):
-    """What everybody `configured` said; `unreachable` are participants that did not, and why.
+    """The data collected from the participants, the log and the members.
 
-    `unclear` are those that cannot tell an open branch from a prepared one. `services` is how many
-    members recover: those beside this process, and itself if it sweeps. `incidents` and `words`,
-    those of people, are by the transaction that they are about. `server_incidents` are the
-    unacknowledged restores and promotions.
-
-    `news` are the transactions of which somebody has said something new since the picture before,
-    and `turn` is how many pictures in a row have rested on the one before.
+    Attributes:
+        configured: The names of all configured participants.
+        unreachable: The participants that could not be scanned, with the reason.
+        unclear: The participants whose scan cannot distinguish open from prepared branches.
+        changed: The transactions whose data changed since the previous snapshot.
+        generation: The length of the chain of incremental snapshots.
+        services: The number of members that run recovery: all others, plus this process if it
+            sweeps.
+        incidents: Incidents by transaction.
+        server_incidents: Unacknowledged restores and promotions.
+        decisions: Operator decisions by transaction.
     """
 
     configured: Collection[str] = frozenset()
@@ -137,24 +146,28 @@ class Picture(msgspec.Struct):
     views: list[View] = msgspec.field(default_factory=list)
 
     def answered(self, participant: str) -> bool:
-        """Whether it has told what it holds."""
+        """Return whether a participant reported its branches."""
         return participant in self.configured and participant not in self.unreachable
 
     @property
     def told(self) -> tuple[Mapping[TransactionId, object], ...]:
-        """What has been told, from each source, by the transaction that it is about."""
+        """The data from each source, keyed by transaction."""
         return (
             self.held, self.records, self.unreadable, self.incidents, self.in_flight, self.words
         )  # fmt: skip
 
     def knows(self, transaction: TransactionId) -> bool:
-        """Whether anybody has told of it."""
-        return any(transaction in each for each in self.told)
+        """Return whether any source reports the transaction."""
+        return any(transaction in source for source in self.told)
 
     def acknowledged(self, transaction: TransactionId) -> dict[str, Word]:
-        """By branch, what people have said of those that ended against the decision."""
-        words = self.words.get(transaction, ())
-        return {each.subject.rpartition(":")[2]: each for each in words if each.verdict is None}
+        """Return the operator acknowledgements of a transaction's incidents, by branch id."""
+        decisions = self.words.get(transaction, ())
+        return {
+            decision.subject.rpartition(":")[2]: decision
+            for decision in decisions
+            if decision.verdict is None
+        }
 
     def view(self, transaction: TransactionId) -> View | None:
         return find(self.views, transaction)
@@ -164,89 +177,89 @@ _id = attrgetter("transaction")
 
 
 def position_of(views: Sequence[View], transaction: str) -> int:
-    """Where the first one is that is not older, in the order of their ids."""
+    """Return the index of the first view whose id is at least `transaction`."""
     return bisect_left(views, transaction, key=_id)
 
 
 def find(views: Sequence[View], transaction: TransactionId) -> View | None:
-    """A transaction's view among others, which are in the order of their ids."""
-    place = position_of(views, transaction)
-    if place < len(views) and views[place].transaction == transaction:
-        return views[place]
+    """Find a transaction in a sequence of views sorted by id."""
+    index = position_of(views, transaction)
+    if index < len(views) and views[index].transaction == transaction:
+        return views[index]
     return None
 
 
 def view_of_record(
     record: Record | Unreadable, configured: Collection[str], members: Mapping[MemberId, Beat]
 ) -> View:
-    """What a finished record alone tells; that of an abort names neither owner nor branches."""
-    found = Picture(configured, members=members)
+    """Build a view from a finished record alone. Abort records have no owner or branches."""
+    snapshot = Picture(configured, members=members)
     if isinstance(record, Unreadable):
-        found.unreadable[record.transaction] = record.why
+        snapshot.unreadable[record.transaction] = record.why
     else:
-        found.records[record.transaction] = record
-    return view_of(record.transaction, found)
+        snapshot.records[record.transaction] = record
+    return view_of(record.transaction, snapshot)
 
 
-def view_of(transaction: TransactionId, found: Picture) -> View:
-    """How a transaction stands, by what everybody has said."""
-    record = found.records.get(transaction)
-    incidents = {each.gid: each for each in found.incidents.get(transaction, ())}
-    driver, flight = found.in_flight.get(transaction, (None, None))
-    named = () if record is None else record.decision.named
-    held = found.held.get(transaction, ())
-    members = [branch.xid.member for branch in (*named, *held)]
+def view_of(transaction: TransactionId, snapshot: Picture) -> View:
+    """Build a transaction's view from all sources in a snapshot."""
+    record = snapshot.records.get(transaction)
+    incidents = {item.gid: item for item in snapshot.incidents.get(transaction, ())}
+    driver, flight = snapshot.in_flight.get(transaction, (None, None))
+    recorded = () if record is None else record.decision.named
+    held = snapshot.held.get(transaction, ())
+    members = [branch.xid.member for branch in (*recorded, *held)]
     members += [xid.member for xid in map(Xid.parse, incidents) if xid is not None]
     owner = members[0] if members else driver
-    owner_alive = owner in found.members
-    # Without a record, what only a person's word tells of has ended long ago.
+    owner_alive = owner in snapshot.members
+    # A transaction known only from an operator decision finished long ago.
     ended = record.finished if record else not (held or incidents or flight)
-    # What the record of a finished transaction names was seen a moment before it ended.
-    named_ids = {each.id for each in named}
-    left = [each for each in held if not ended or each.id not in named_ids]
-    if incidents or transaction in found.unreadable:
+    # A branch listed in a finished record was scanned just before it completed.
+    recorded_ids = {item.id for item in recorded}
+    remaining = [item for item in held if not ended or item.id not in recorded_ids]
+    if incidents or transaction in snapshot.unreadable:
         state = State.NEEDS_PERSON
-    elif ended and not left and not _runs_on(record, flight):
+    elif ended and not remaining and not _runs_on(record, flight):
         state = State.FINISHED
     else:
         state = State.IN_FLIGHT if driver or owner_alive else State.IN_DOUBT
     return View(
         transaction,
         state,
-        _phase(transaction, found, left),
-        _branches(record, left, incidents, flight, found),
+        _phase(transaction, snapshot, remaining),
+        _branches(record, remaining, incidents, flight, snapshot),
         owner or "",
         owner_alive,
         None if flight is None else flight.seconds_left,
-        found.unreadable.get(transaction, ""),
+        snapshot.unreadable.get(transaction, ""),
         () if flight is None else flight.locks,
     )
 
 
 def _runs_on(record: Record | None, flight: InFlight | None) -> bool:
-    """Whether its function keeps locks after an abort, of which it hears at its end."""
+    """Return whether an aborted transaction's function is still running and holding locks."""
     if record is None or flight is None or flight.phase != Phase.ACTIVE:
         return False
     return Verdict.ABORT in (record.decision.verdict, record.answer)
 
 
-def _phase(transaction: TransactionId, found: Picture, left: Sequence[Branch]) -> str:
-    if transaction in found.unreadable:
+def _phase(transaction: TransactionId, snapshot: Picture, remaining: Sequence[Branch]) -> str:
+    if transaction in snapshot.unreadable:
         return "unreadable"
-    record = found.records.get(transaction)
+    record = snapshot.records.get(transaction)
     if record is None:
-        flight = found.in_flight.get(transaction)
+        flight = snapshot.in_flight.get(transaction)
         if flight is not None:
             return flight[1].phase
-        if left and all(branch.participant in found.unclear for branch in left):
+        if remaining and all(branch.participant in snapshot.unclear for branch in remaining):
             return "open"
-        return "prepared" if left or transaction in found.incidents else "forgotten"
+        return "prepared" if remaining or transaction in snapshot.incidents else "forgotten"
     verdict = record.answer or record.decision.verdict
     if verdict is Verdict.DELEGATED:
         return "delegated"
     if verdict is Verdict.COMMIT:
-        return "committed" if record.finished and not left else "committing"
-    return "rolling back" if left else "aborted"
+        return "committed" if record.finished and not remaining else "committing"
+    return "rolling back" if remaining else "aborted"
 
 
 def _branches(
@@ -254,18 +267,18 @@ def _branches(
     held: Sequence[Branch],
     incidents: dict[str, Incident],
     flight: InFlight | None,
-    found: Picture,
+    snapshot: Picture,
 ) -> tuple[BranchView, ...]:
     views: dict[str, BranchView] = {}
     for branch in () if record is None else record.decision.named:
         assert record is not None
-        state = _state_of_named(branch, record, found)
+        state = _state_of_named(branch, record, snapshot)
         views[str(branch.xid)] = BranchView(branch.participant, state, branch.id)
     last = None if record is None or record.answer else record.decision.last_resource
     for branch in held:
         if last is not None and branch.id == last.id:
-            continue  # it is open and undecided, and never prepared
-        voted = branch.participant not in found.unclear or str(branch.xid) in views
+            continue  # a last resource is open and undecided, but never prepared
+        voted = branch.participant not in snapshot.unclear or str(branch.xid) in views
         state = "prepared" if voted else "open"
         views[str(branch.xid)] = BranchView(branch.participant, state, branch.id)
     for gid, incident in incidents.items():
@@ -273,33 +286,33 @@ def _branches(
         state = "quarantined" if incident.kind is None else str(incident.kind)
         branch_id = "" if xid is None else xid.branch
         views[gid] = BranchView(incident.participant, state, branch_id, incident.evidence)
-    known = {each.participant for each in views.values()}
+    known = {view.participant for view in views.values()}
     working = [] if flight is None else [name for name in flight.branches if name not in known]
-    # With a record, what is not named was read only, and has ended with the vote.
-    told = "working" if record is None or _runs_on(record, flight) else "ended"
-    every = [*views.values(), *(BranchView(name, told) for name in working)]
-    return tuple(sorted(every, key=lambda each: (each.participant, each.branch)))
+    # A branch missing from an existing record was read-only and ended when it voted.
+    default_state = "working" if record is None or _runs_on(record, flight) else "ended"
+    all_views = [*views.values(), *(BranchView(name, default_state) for name in working)]
+    return tuple(sorted(all_views, key=lambda view: (view.participant, view.branch)))
 
 
-def _state_of_named(branch: Branch, record: Record, found: Picture) -> str:
+def _state_of_named(branch: Branch, record: Record, snapshot: Picture) -> str:
     if branch.id in record.ended:
         return "ended"
     if branch == record.decision.last_resource:
         return "ended" if record.answer else "undecided"
-    if branch.participant not in found.configured:
+    if branch.participant not in snapshot.configured:
         return "not configured"
-    return "unreachable" if branch.participant in found.unreachable else "gone"
+    return "unreachable" if branch.participant in snapshot.unreachable else "gone"
 
 
 def shown_owner(view: View) -> str:
-    """The owner, alive or dead, for people."""
+    """Format a transaction's owner and whether it is alive."""
     if not view.owner:
         return "owner unknown"
     return f"owner {view.owner} {'alive' if view.owner_alive else 'dead'}"
 
 
 def shown_age(seconds: float) -> str:
-    """An age for people, in the largest unit of which there are two."""
+    """Format an age in the largest unit for which the value is at least 2."""
     for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"

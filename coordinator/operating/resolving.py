@@ -1,9 +1,9 @@
-"""A person ends what waits, where the log allows it.
+"""Manual resolution of transactions and quarantined branches.
 
-For `syncpoint resolve` and for the dashboard. A whole transaction can only be proposed for abort,
-and what stands is obeyed. One quarantined branch is ended by a person's word, which is recorded
-before the branch is touched, once and for ever. With `dry_run` the same questions are asked and
-nothing is changed.
+Used by `syncpoint resolve` and the dashboard. A whole transaction can only be proposed for abort,
+and an existing decision always wins. A quarantined branch is resolved by an operator decision,
+which is recorded irrevocably before the branch is touched. A dry run performs the same checks and
+changes nothing.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _OF_BRANCH = {"commit": Verdict.COMMIT, "rollback": Verdict.ABORT}
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What a person asks for, `by` whom and why.
+    """An operator's request to resolve a transaction or one of its branches.
 
-    `branch` None is the whole transaction, which can only abort.
+    If `branch` is None, it applies to the whole transaction, which can only be aborted.
     """
 
     transaction: TransactionId
@@ -57,7 +57,7 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Resolution(msgspec.Struct, frozen=True):
-    """What came of it: `said` is done, or would be, `left` is not done yet."""
+    """Result of a resolve order: `said` is what was or would be done, `left` what remains."""
 
     said: str
     branches: list[Branch] = []
@@ -67,7 +67,7 @@ class Resolution(msgspec.Struct, frozen=True):
 
 
 class Refusal(Exception):
-    """What was asked for contradicts what stands. Nothing was done."""
+    """The order conflicts with the recorded state. Nothing was done."""
 
 
 def read_order(
@@ -79,7 +79,7 @@ def read_order(
     by: str,
     dry_run: bool = False,
 ) -> Order:
-    """Raises `ConfigurationError` for what cannot be meant."""
+    """Validate an operator's input and build an order, or raise `ConfigurationError`."""
     transaction_id = parse_id(transaction)
     reason = read_reason(reason)
     if branch is None and verb != "abort":
@@ -91,18 +91,20 @@ def read_order(
         raise ConfigurationError(f"resolve --branch {branch} {verb}: write commit or rollback")
     if branch is not None and not _BRANCH.fullmatch(branch):
         raise ConfigurationError(
-            f"--branch {branch}: write its sixteen hexadecimal digits, as `syncpoint show "
-            f"{transaction_id}` tells them"
+            f"--branch {branch}: write its sixteen hexadecimal digits, as shown by `syncpoint "
+            f"show {transaction_id}`"
         )
     branch_id = None if branch is None else BranchId(branch)
     return Order(transaction_id, verb, branch_id, reason, by, dry_run)
 
 
 async def resolve(coordinator: Coordinator, order: Order) -> Resolution:
-    """Do what is asked for; the coordinator is open.
+    """Carry out an order on an open coordinator.
 
-    Raises `Refusal` where it contradicts what stands, `TransactionError` where somebody did not
-    answer, and says then whether anything was recorded.
+    Raises:
+        ResolveRejected: The order conflicts with the recorded state.
+        TransactionError: The log or a participant did not respond. The message says whether
+            anything was recorded.
     """
     if order.branch is None:
         return await _abort(coordinator, order)
@@ -110,13 +112,13 @@ async def resolve(coordinator: Coordinator, order: Order) -> Resolution:
 
 
 async def _standing(log: Log, transaction: TransactionId) -> Record | None:
-    standing = await read_one(log, transaction)
-    if isinstance(standing, Unreadable):
+    record = await read_one(log, transaction)
+    if isinstance(record, Unreadable):
         raise Refusal(
-            f"the record of {transaction} cannot be read: {standing.why}; run a version of "
+            f"the record of {transaction} cannot be read: {record.why}; run a version of "
             "syncpoint that can, or restore the log from its backup"
         )
-    return standing
+    return record
 
 
 # A whole transaction.
@@ -124,48 +126,48 @@ async def _standing(log: Log, transaction: TransactionId) -> Record | None:
 
 async def _abort(coordinator: Coordinator, order: Order) -> Resolution:
     engine = coordinator.engine()
-    standing = await _standing(engine.log, order.transaction)
-    word = None
-    if standing is None:
+    record = await _standing(engine.log, order.transaction)
+    decision = None
+    if record is None:
         await _refuse_below_horizon(engine.log, order.transaction)
         if not order.dry_run:
-            word = await give_word(
+            decision = await give_word(
                 engine.log, order.transaction, Verdict.ABORT, order.reason, order.by
             )
-            standing = await _propose_abort(engine.log, order.transaction)
-    if standing is not None:
-        _refuse_unless_aborted(standing)
-    scans, away = await scan_participants(engine)
-    away = {**coordinator.unreachable, **away}
+            record = await _propose_abort(engine.log, order.transaction)
+    if record is not None:
+        _refuse_unless_aborted(record)
+    scans, unreachable = await scan_participants(engine)
+    unreachable = {**coordinator.unreachable, **unreachable}
     held = [
         branch
         for branches in scans.values()
         for branch in branches
         if branch.xid.transaction == order.transaction
     ]
-    left = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
-    for name, why in sorted(away.items()):
-        left = left or (
-            f"participant {name} cannot be reached: {why}; its branches of {order.transaction} "
+    pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
+    for name, cause in sorted(unreachable.items()):
+        pending = pending or (
+            f"participant {name} cannot be reached: {cause}; its branches of {order.transaction} "
             "are rolled back by the sweep of a service, or by `syncpoint recover`"
         )
     names = ", ".join(sorted(branch.participant for branch in held))
-    abort = "would be proposed" if standing is None else "stands"
-    done = "to be rolled back" if order.dry_run or left else "rolled back"
+    abort = "would be proposed" if record is None else "is recorded"
+    done = "to be rolled back" if order.dry_run or pending else "rolled back"
     ended = f"{done} in {names}" if names else "nothing of it is prepared"
     ended += await _kept_by_owner(engine, order.transaction)
-    said = f"transaction {order.transaction}: abort {abort}; {ended}"
-    return Resolution(said, held, left, word=word)
+    summary = f"transaction {order.transaction}: abort {abort}; {ended}"
+    return Resolution(summary, held, pending, word=decision)
 
 
 async def _kept_by_owner(engine: Engine, transaction: TransactionId) -> str:
-    """What has to be known to who aborts it because it blocks others."""
-    for beat in (await engine.members.alive()).values():
-        for each in beat.in_flight:
-            if each.transaction == transaction and each.phase == Phase.ACTIVE:
+    """Return a note that the owner still holds locks, for operators who abort to unblock others."""
+    for heartbeat in (await engine.members.alive()).values():
+        for flight in heartbeat.in_flight:
+            if flight.transaction == transaction and flight.phase == Phase.ACTIVE:
                 return (
                     "; its owner keeps its locks until its function returns, for at most "
-                    f"{each.seconds_left:.0f} s"
+                    f"{flight.seconds_left:.0f} s"
                 )
     return ""
 
@@ -173,18 +175,18 @@ async def _kept_by_owner(engine: Engine, transaction: TransactionId) -> str:
 async def _refuse_below_horizon(log: Log, transaction: TransactionId) -> None:
     if transaction < (await log.read(transaction)).horizon:
         raise Refusal(
-            f"the log has forgotten transactions as old as {transaction}, so its outcome cannot be "
-            f"decided any more: compare the databases, then end each branch that `syncpoint show "
-            f"{transaction}` tells with --branch B commit, or --branch B rollback"
+            f"the log has purged transactions as old as {transaction}, so its outcome cannot be "
+            "decided any more: compare the databases, then resolve each branch that `syncpoint "
+            f"show {transaction}` lists with --branch B commit, or --branch B rollback"
         )
 
 
 async def _propose_abort(log: Log, transaction: TransactionId) -> Record:
-    answer = await log.propose(Proposal(transaction, ABORT))
-    if isinstance(answer, Stands):
-        return answer.record
+    result = await log.propose(Proposal(transaction, ABORT))
+    if isinstance(result, Stands):
+        return result.record
     await _refuse_below_horizon(log, transaction)
-    raise TransactionError(f"the log answers {answer} to an abort of {transaction}")
+    raise TransactionError(f"the log returned {result} for an abort of {transaction}")
 
 
 def _refuse_unless_aborted(record: Record) -> None:
@@ -203,10 +205,10 @@ def _refuse_unless_aborted(record: Record) -> None:
 
 
 async def _roll_back(engine: Engine, transaction: TransactionId, held: list[Branch]) -> str:
-    """As the sweep would; returns what could not be done, or nothing."""
+    """Roll back branches through recovery; return what remains, or an empty string."""
     if not held:
         return ""
-    # The sweep of this process may be at it already.
+    # This process's sweep may already be recovering it.
     driver = engine.drivers.get(transaction)
     if driver is None:
         driver = await engine.recover(Case(transaction, tuple(held), None))
@@ -214,8 +216,8 @@ async def _roll_back(engine: Engine, transaction: TransactionId, held: list[Bran
         await driver.until_over(engine.settings.timeout_max)
     if driver.core.phase is Phase.ENDED:
         return ""
-    why = "; ".join(driver.left) or driver.broken or f"left while {driver.core.phase}"
-    return f"{why}; the sweep of a service tries again, or `syncpoint recover`"
+    cause = "; ".join(driver.left) or driver.broken or f"left while {driver.core.phase}"
+    return f"{cause}; the sweep of a service tries again, or `syncpoint recover`"
 
 
 # One quarantined branch.
@@ -223,46 +225,46 @@ async def _roll_back(engine: Engine, transaction: TransactionId, held: list[Bran
 
 async def _end_branch(coordinator: Coordinator, order: Order) -> Resolution:
     engine = coordinator.engine()
-    standing = await _standing(engine.log, order.transaction)
+    record = await _standing(engine.log, order.transaction)
     incident = await _quarantined(engine.log, order)
     xid = Xid.parse(incident.gid)
     assert xid is not None
-    if standing is not None:
-        _refuse_against_record(standing, order)
+    if record is not None:
+        _refuse_against_record(record, order)
     participant = _participant(coordinator, incident.participant)
     await _refuse_unless_held(engine, xid, participant.name)
-    against = await _other_words(engine.log, incident.gid, order)
-    where = f"branch {xid.branch} of {participant.name}"
+    conflicts = await _other_words(engine.log, incident.gid, order)
+    label = f"branch {xid.branch} of {participant.name}"
     branch = Branch(xid, participant.name)
     if order.dry_run:
-        return Resolution(f"{where} would be ended by {order.verb}{against}", [branch])
-    word = await give_word(engine.log, incident.gid, order.verdict, order.reason, order.by)
-    _refuse_against_word(word, order)
-    ending = await _end(participant, branch, order)
+        return Resolution(f"{label} would be resolved by {order.verb}{conflicts}", [branch])
+    decision = await give_word(engine.log, incident.gid, order.verdict, order.reason, order.by)
+    _refuse_against_word(decision, order)
+    outcome = await _end(participant, branch, order)
     await engine.log.acknowledge(incident.gid)
-    how = f"ended by {order.verb}, as {word.by} ordered"
-    if ending.kind is not EndingKind.FINISHED:
-        how = f"{order.verb} was ordered by {word.by}, and it ended otherwise: {ending.kind}"
-    evidence = f" ({ending.evidence})" if ending.evidence else ""
-    return Resolution(f"{where}: {how}{evidence}{against}", [branch], "", ending, word)
+    how = f"resolved by {order.verb}, as {decision.by} ordered"
+    if outcome.kind is not EndingKind.FINISHED:
+        how = f"{order.verb} was ordered by {decision.by}, and it ended otherwise: {outcome.kind}"
+    evidence = f" ({outcome.evidence})" if outcome.evidence else ""
+    return Resolution(f"{label}: {how}{evidence}{conflicts}", [branch], "", outcome, decision)
 
 
 async def _other_words(log: Log, gid: str, order: Order) -> str:
-    """What people said of the other branches, where it disagrees; refuses another word of this."""
-    against = ""
-    for word in await log.words():
-        xid = Xid.parse(word.subject)
+    """Reject a conflicting decision on this branch; describe conflicts with other branches."""
+    conflicts = ""
+    for decision in await log.words():
+        xid = Xid.parse(decision.subject)
         if xid is None or xid.transaction != order.transaction:
             continue
-        if word.subject == gid:
-            _refuse_against_word(word, order)
-        elif word.verdict not in (None, order.verdict):
-            against += f"; it disagrees with what a person said before: {shown_word(word)}"
-    return against
+        if decision.subject == gid:
+            _refuse_against_word(decision, order)
+        elif decision.verdict not in (None, order.verdict):
+            conflicts += f"; it conflicts with an earlier operator decision: {shown_word(decision)}"
+    return conflicts
 
 
 async def _quarantined(log: Log, order: Order) -> Incident:
-    what = f"branch {order.branch} of transaction {order.transaction}"
+    label = f"branch {order.branch} of transaction {order.transaction}"
     for incident in await log.incidents():
         xid = Xid.parse(incident.gid)
         if xid is None or (xid.transaction, xid.branch) != (order.transaction, order.branch):
@@ -270,12 +272,12 @@ async def _quarantined(log: Log, order: Order) -> Incident:
         if incident.kind is None:
             return incident
         raise Refusal(
-            f"{what} has ended already, a {incident.kind}: mend the databases by hand, then "
+            f"{label} has ended already, a {incident.kind}: repair the databases manually, then "
             f"acknowledge it with `{forget_command(order.transaction)}`"
         )
     raise Refusal(
-        f"{what} is not quarantined: as long as the log can decide, only the log does. "
-        f"`syncpoint show {order.transaction}` tells what happens next"
+        f"{label} is not quarantined: as long as the log can decide, only the log does. `syncpoint "
+        f"show {order.transaction}` shows what happens next"
     )
 
 
@@ -284,18 +286,18 @@ def _refuse_against_record(record: Record, order: Order) -> None:
     named = any(branch.id == order.branch for branch in record.decision.branches)
     allowed = Verdict.ABORT if verdict is Verdict.COMMIT and not named else verdict
     if allowed is not order.verdict:
-        stands = str(verdict) if named or verdict is not Verdict.COMMIT else "commit without it"
+        recorded = str(verdict) if named or verdict is not Verdict.COMMIT else "commit without it"
         raise Refusal(
             f"{order.verb} of branch {order.branch} contradicts the record of "
-            f"{order.transaction}, which says {stands}; ask for that"
+            f"{order.transaction}, which says {recorded}; ask for that"
         )
 
 
-def _refuse_against_word(word: Word, order: Order) -> None:
-    if word.verdict is not order.verdict:
+def _refuse_against_word(decision: Word, order: Order) -> None:
+    if decision.verdict is not order.verdict:
         raise Refusal(
-            f"another word is recorded already for branch {order.branch}: {shown_word(word)}; a "
-            "word is given once, and only the same can be asked for again"
+            f"a different decision is already recorded for branch {order.branch}: "
+            f"{shown_word(decision)}; a decision is final, and can only be repeated"
         )
 
 
@@ -303,18 +305,19 @@ def _participant(coordinator: Coordinator, name: str) -> Participant:
     participant = coordinator.engine().participants.get(name)
     if participant is not None:
         return participant
-    why = coordinator.unreachable.get(name)
-    problem = "is not configured here" if why is None else f"cannot be reached: {one_line(why)}"
+    cause = coordinator.unreachable.get(name)
+    problem = "is not configured here" if cause is None else f"cannot be reached: {one_line(cause)}"
     raise TransactionError(
         f"participant {name} {problem}; nothing was recorded: run it again where it can be reached"
     )
 
 
 async def _refuse_unless_held(engine: Engine, xid: Xid, name: str) -> None:
-    scans, away = await scan_participants(engine)
-    if name in away:
+    scans, unreachable = await scan_participants(engine)
+    if name in unreachable:
         raise TransactionError(
-            f"participant {name} cannot be reached: {one_line(away[name])}; nothing was recorded: "
+            f"participant {name} cannot be reached: {one_line(unreachable[name])}; nothing "
+            "was recorded: "
             "run it again once it can"
         )
     if all(branch.xid != xid for branch in scans[name]):
@@ -330,6 +333,6 @@ async def _end(participant: Participant, branch: Branch, order: Order) -> Ending
         return await end(branch)
     except Exception as error:
         raise TransactionError(
-            f"{participant.name} did not end branch {branch.id}: {one_line(error)}; the word is "
-            "recorded: run the same command again"
+            f"could not resolve branch {branch.id} on {participant.name}: {one_line(error)}. Your "
+            "decision has been recorded; run the same command again to retry"
         ) from error

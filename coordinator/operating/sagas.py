@@ -1,6 +1,6 @@
-"""Sagas as people see them: what runs, what goes back, what needs a person, and what may be asked.
+"""Operator views of sagas: their state, and the actions available for them.
 
-For `syncpoint sagas` and for the dashboard. Only the log is read.
+Used by `syncpoint sagas` and the dashboard. Only the decision log is read.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from syncpoint.saga.timeline import ENCODED, Timeline, read_timeline
 RUNS_A_READ = 500
 JOURNALS_AT_ONCE = 20
 PARKED = "parked"
-"""What people ask for beside the states: sagas that need one of them."""
+"""Filter value, in addition to the saga states, for sagas that need an operator."""
 MAY_HAVE_ENDED = (State.COMPLETED, State.COMPENSATED, State.FAILED_TO_COMPENSATE)
 
 
 class Sagas(msgspec.Struct, frozen=True):
-    """The journals of an opened log, and who lives beside it."""
+    """The saga journals of an open log, with the live members."""
 
     journal: Journal
     alive: Mapping[MemberId, Beat]
 
     async def entries(self, run: SagaRun) -> list[Entry]:
-        """All of its journal; raises `ValueError` for an entry that cannot be read."""
+        """Read a run's whole journal; raise `ValueError` if an entry is unreadable."""
         return await journals.read_entries(self.journal, run.start.run)
 
     async def line(self, run: SagaRun) -> Timeline:
-        """What has happened in it, also in a long running action; raises as `entries` does."""
+        """Return the timeline of a saga or an LRA; raise `ValueError` if it is unreadable."""
         if is_action(run.start):
             return read_actions(await Actions(self.journal).entries(run.start.run))
         with suppress(PayloadCodecError):
@@ -65,11 +65,12 @@ class Sagas(msgspec.Struct, frozen=True):
 
 
 class SagaView(msgspec.Struct, frozen=True):
-    """One saga. `doing` are its open steps and compensations, `parked` why a person is needed.
+    """Summary of a saga.
 
-    While no step runs, `doing` says what it waits for; `awaits` are those events, and `until_ms` is
-    when it goes on by itself. `progress` is what it has published. `waits_for` is the service of
-    which a process has to go on with it, while none does.
+    `doing` lists its running steps and compensations or, if there are none, what it waits for.
+    `awaits` names the awaited events, and `until_ms` is when it continues by itself. `parked` is
+    why it needs an operator. `progress` is the value that it has published. `waits_for` names its
+    service while none of that service's processes is running it.
     """
 
     saga: str
@@ -88,23 +89,26 @@ class SagaView(msgspec.Struct, frozen=True):
     progress: Any = None
 
     def is_in(self, state: str) -> bool:
-        """Whether it counts as that; parked ones do not run, but may have failed to compensate."""
+        """Return whether the saga matches a state filter.
+
+        A parked saga matches only `parked` and, if that is its state, `FAILED_TO_COMPENSATE`.
+        """
         if self.parked and state != State.FAILED_TO_COMPENSATE:
             return state == PARKED
         return state == self.state
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """What a person may ask of a saga now; `step` is the one whose compensation is skipped."""
+    """An action available for a saga. For `skip`, `step` identifies the compensation."""
 
     verb: str
     step: str = ""
 
 
 class ShownSaga(msgspec.Struct, frozen=True):
-    """Everything about one saga; `choices` are what a person may ask for.
+    """Full details of a saga, with the available actions in `choices`.
 
-    `service` is whose it is, if that was recorded, and `waits_for` is as in `SagaView`.
+    `service` is the owning service, if recorded. `waits_for` is as in `SagaView`.
     """
 
     run: SagaRun
@@ -121,11 +125,11 @@ class ShownSaga(msgspec.Struct, frozen=True):
         return id_time_ms(TransactionId(self.run.start.run))
 
 
-async def every_run(sagas: Sagas, *, ended_too: bool) -> AsyncIterator[SagaRun]:
-    """In the order in which they began."""
+async def every_run(reader: Sagas, *, ended_too: bool) -> AsyncIterator[SagaRun]:
+    """Yield saga runs in start order."""
     after = None
     while True:
-        page = await sagas.journal.sagas(after, RUNS_A_READ, unended_only=not ended_too)
+        page = await reader.journal.sagas(after, RUNS_A_READ, unended_only=not ended_too)
         for run in page.runs:
             yield run
         after = page.after
@@ -134,80 +138,80 @@ async def every_run(sagas: Sagas, *, ended_too: bool) -> AsyncIterator[SagaRun]:
 
 
 async def every_view(
-    sagas: Sagas, *, ended_too: bool, which: Callable[[SagaRun], bool] = lambda run: True
+    reader: Sagas, *, ended_too: bool, which: Callable[[SagaRun], bool] = lambda run: True
 ) -> AsyncIterator[SagaView]:
-    """The same, each with what its journal tells, which is read when its turn comes."""
+    """Yield a view of each run in start order, reading journals in batches on demand."""
     runs: list[SagaRun] = []
-    async for run in every_run(sagas, ended_too=ended_too):
+    async for run in every_run(reader, ended_too=ended_too):
         if not which(run):
             continue
         runs.append(run)
         if len(runs) == JOURNALS_AT_ONCE:
-            for view in await asyncio.gather(*(view_saga(sagas, each) for each in runs)):
+            for view in await asyncio.gather(*(view_saga(reader, pending) for pending in runs)):
                 yield view
             runs = []
-    for view in await asyncio.gather(*(view_saga(sagas, each) for each in runs)):
+    for view in await asyncio.gather(*(view_saga(reader, pending) for pending in runs)):
         yield view
 
 
-async def view_saga(sagas: Sagas, run: SagaRun) -> SagaView:
-    """Read from its journal; one that cannot be read is parked."""
+async def view_saga(reader: Sagas, run: SagaRun) -> SagaView:
+    """Build a saga's view from its journal. An unreadable journal is reported as parked."""
     try:
-        line = await sagas.line(run)
+        timeline = await reader.line(run)
     except (ValueError, TransactionError) as error:
-        line = Timeline(parked=f"its journal cannot be read: {error}")
+        timeline = Timeline(parked=f"its journal cannot be read: {error}")
     return SagaView(
         run.start.saga,
         run.start.run,
         run.start.definition,
-        line.state,
+        timeline.state,
         max(now_ms() - id_time_ms(TransactionId(run.start.run)), 0) / 1000,
-        line.owner,
-        line.owner in sagas.alive,
-        line.doing(),
-        line.parked,
-        line.cause,
-        _waits_for(sagas, run, line),
-        line.awaits,
-        line.until_ms,
-        line.progress,
+        timeline.owner,
+        timeline.owner in reader.alive,
+        timeline.doing(),
+        timeline.parked,
+        timeline.cause,
+        _waits_for(reader, run, timeline),
+        timeline.awaits,
+        timeline.until_ms,
+        timeline.progress,
     )
 
 
-def _waits_for(sagas: Sagas, run: SagaRun, line: Timeline) -> str:
+def _waits_for(reader: Sagas, run: SagaRun, timeline: Timeline) -> str:
     service = journals.service_of(run)
-    is_left = not (line.ended_ms or line.parked or line.owner in sagas.alive)
-    return service.shown if service and is_left else ""
+    is_abandoned = not (timeline.ended_ms or timeline.parked or timeline.owner in reader.alive)
+    return service.shown if service and is_abandoned else ""
 
 
-async def examine_saga(sagas: Sagas, saga: str) -> ShownSaga | None:
-    """Everything about one, None if there is no such; raises `TransactionError` if damaged."""
-    found = await sagas.journal.find_saga(saga)
-    if found is None:
+async def examine_saga(reader: Sagas, saga: str) -> ShownSaga | None:
+    """Return a saga's details, or None if unknown; raise `TransactionError` if it is corrupt."""
+    run = await reader.journal.find_saga(saga)
+    if run is None:
         return None
     try:
-        line = await sagas.line(found)
-        entries = [] if line.encoded else await sagas.entries(found)
+        timeline = await reader.line(run)
+        entries = [] if timeline.encoded else await reader.entries(run)
     except ValueError as error:
         raise TransactionError(f"saga {saga} cannot be shown: {error}") from error
-    course = Course.read(entries)
-    choices = [] if line.encoded else list(_choices(course))
-    if is_action(found.start) and not line.encoded:
-        failing = await list_failing_participants(sagas.journal, found.start.run)
+    state = Course.read(entries)
+    choices = [] if timeline.encoded else list(_choices(state))
+    if is_action(run.start) and not timeline.encoded:
+        failing = await list_failing_participants(reader.journal, run.start.run)
         choices += [Choice("skip", str(number)) for number in failing]
-    service = journals.service_of(found)
-    is_alive, waits_for = line.owner in sagas.alive, _waits_for(sagas, found, line)
-    parent = await find_parent(sagas.journal, found)
-    links = list(course.children.links.values())
-    children = await find_children(sagas.journal, found.start.run, links)
-    return ShownSaga(found, is_alive, line, choices, service, waits_for, parent, children)
+    service = journals.service_of(run)
+    is_alive, waits_for = timeline.owner in reader.alive, _waits_for(reader, run, timeline)
+    parent = await find_parent(reader.journal, run)
+    links = list(state.children.links.values())
+    children = await find_children(reader.journal, run.start.run, links)
+    return ShownSaga(run, is_alive, timeline, choices, service, waits_for, parent, children)
 
 
-def _choices(course: Course) -> Iterator[Choice]:
-    for judge in (resume, cancel, compensate):
-        if judge(course, "", "").event is not None:
-            yield Choice(judge.__name__)
-    for step in course.steps.values():
-        is_blocked = course.cause is not None and course.children.is_blocked(step.id)
+def _choices(state: Course) -> Iterator[Choice]:
+    for intervention in (resume, cancel, compensate):
+        if intervention(state, "", "").event is not None:
+            yield Choice(intervention.__name__)
+    for step in state.steps.values():
+        is_blocked = state.cause is not None and state.children.is_blocked(step.id)
         if (step.is_parked or is_blocked) and not step.undone:
             yield Choice("skip", step.id)

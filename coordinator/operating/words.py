@@ -1,4 +1,4 @@
-"""What people say: who says it and why, to be recorded and to be shown."""
+"""Validation, recording and formatting of operator decisions."""
 
 from __future__ import annotations
 
@@ -14,64 +14,81 @@ from syncpoint.coordinator.runtime.logs import log_transaction
 logger = getLogger("syncpoint.commands")
 
 REASON_MAX = 1_000
-"""It is kept for ever, and what a member is told stands in each of its beats."""
+"""Reasons are stored indefinitely, and a drain order's reason is in every heartbeat."""
 
 
 class NoReason(ConfigurationError):
-    """What a person gave as a reason `is_wrong`; `fix` says what to do."""
+    """An operator's reason is invalid. `problem` says why, and `fix` how to correct it."""
 
-    def __init__(self, is_wrong: str, fix: str) -> None:
-        super().__init__(f"--reason {is_wrong}: {fix}")
-        self.is_wrong = is_wrong
+    def __init__(self, problem: str, fix: str) -> None:
+        super().__init__(f"--reason {problem}: {fix}")
+        self.is_wrong = problem
         self.fix = fix
 
 
 def read_reason(text: str) -> str:
-    """Why a person does it, in one line; raises `NoReason` for none, or for a book."""
+    """Normalize a reason to one line; raise `InvalidReason` if it is empty or too long."""
     reason = one_line(text)
     if not reason:
         raise NoReason("is empty", "say why: the reason is recorded")
     if len(reason) > REASON_MAX:
         raise NoReason(
             f"has {len(reason)} characters",
-            f"say it in {REASON_MAX}, and name the place of the rest",
+            f"use at most {REASON_MAX}, and link to the rest",
         )
     return reason
 
 
 async def give_word(log: Log, subject: str, verdict: Verdict | None, reason: str, by: str) -> Word:
-    """Record what a person says; `by` names the person.
+    """Record an operator's decision, and log it so that it appears next to its effects.
 
-    `subject` is the id of a transaction or the gid of a branch, and a verdict of None acknowledges.
-    Returns the word that stands: another one if there is one already. What is given is said in the
-    logs as well, so that it is found beside what came of it.
+    Args:
+        log: The decision log.
+        subject: A transaction id or a branch gid.
+        verdict: The outcome to apply, or None to acknowledge an incident.
+        reason: The operator's reason.
+        by: The operator's name.
+
+    Returns:
+        The stored decision, which is an earlier one if the subject already had one.
     """
-    given = Word(subject, verdict, reason, by, now_ms())
-    stands = await log.give_word(given)
-    if stands == given:
-        _say(given)
-    return stands
+    proposed = Word(subject, verdict, reason, by, now_ms())
+    recorded = await log.give_word(proposed)
+    if recorded == proposed:
+        _say(proposed)
+    return recorded
 
 
-def _say(word: Word) -> None:
-    xid = Xid.parse(word.subject)
-    transaction = TransactionId(word.subject) if xid is None else xid.transaction
+def _say(decision: Word) -> None:
+    xid = Xid.parse(decision.subject)
+    transaction = TransactionId(decision.subject) if xid is None else xid.transaction
     branch = None if xid is None else xid.branch
-    fields = {"branch": branch, "verdict": word.verdict, "by": word.by, "reason": word.reason}
-    arguments = (_asked(word), word.by, word.reason)
+    fields = {
+        "branch": branch,
+        "verdict": decision.verdict,
+        "by": decision.by,
+        "reason": decision.reason,
+    }
+    arguments = (_asked(decision), decision.by, decision.reason)
     log_transaction(
-        logger, WARNING, transaction, "word", "a person says %s, by %s: %s", *arguments, **fields
+        logger,
+        WARNING,
+        transaction,
+        "word",
+        "operator decision: %s, by %s: %s",
+        *arguments,
+        **fields,
     )
 
 
-def shown_word(word: Word) -> str:
-    """What a person said, who and when, in one line."""
-    ago = shown_age(max(now_ms() - word.given_ms, 0) / 1000)
-    return f"{_asked(word)}, by {word.by} {ago} ago: {one_line(word.reason)}"
+def shown_word(decision: Word) -> str:
+    """Format an operator decision with its author, age and reason on one line."""
+    ago = shown_age(max(now_ms() - decision.given_ms, 0) / 1000)
+    return f"{_asked(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
 
 
-def _asked(word: Word) -> str:
-    xid = Xid.parse(word.subject)
+def _asked(decision: Word) -> str:
+    xid = Xid.parse(decision.subject)
     about = "" if xid is None else f" branch {xid.branch}"
-    verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(word.verdict, "roll back")
+    verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(decision.verdict, "roll back")
     return f"{verb}{about}"

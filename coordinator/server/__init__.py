@@ -1,4 +1,5 @@
-"""The daemon: a coordinator that recovers what others leave behind, and answers HTTP.
+"""The daemon: a coordinator that recovers abandoned transactions and serves HTTP.
 
-`daemon` runs it and `app` has its routes; `listening` opens the port, and `health` says how it is.
+`daemon` runs the process and `app` builds its ASGI application. `api` implements the endpoints,
+`dashboard` renders them as HTML, `monitor` polls cluster state and `access` authenticates requests.
 """

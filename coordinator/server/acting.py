@@ -1,7 +1,7 @@
-"""What a person may do to transactions: try again, resolve, acknowledge; one or many.
+"""Operator actions on transactions: retry, resolve and acknowledge, singly or in bulk.
 
-The same functions act that the command line calls. Each has a dry run, needs a reason, and the
-version that its caller has seen: what has changed since is looked at again first.
+These call the same functions as the CLI. Every action supports a dry run and requires a reason and
+the version that the caller saw, so that it is never based on stale state.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from syncpoint.coordinator.server.watcher import Watcher
 
 
 class Ask(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`reason` says why, for those who ask later; `version` is the one that the caller has seen.
+    """Request to run an action. Nothing changes unless `dry_run` is false.
 
-    Nothing is changed unless `dry_run` is false.
+    `reason` is recorded in the audit log. `version` is the version that the caller saw.
     """
 
     reason: str
@@ -39,12 +39,15 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
     @property
     def about(self) -> str:
-        """What the audit log tells beside the target."""
+        """Text that the audit log records after the target."""
         return ""
 
 
 class AskResolve(Ask, frozen=True, kw_only=True):
-    """`verb` is abort for a whole transaction; commit or rollback for one quarantined branch."""
+    """Request to resolve a transaction or a branch.
+
+    `verb` is `abort` for a whole transaction, or `commit` or `rollback` for one quarantined branch.
+    """
 
     verb: str
     branch: str = ""
@@ -55,7 +58,7 @@ class AskResolve(Ask, frozen=True, kw_only=True):
 
 
 class AskMany(Filter, frozen=True, kw_only=True):
-    """For all that a filter leaves; `version` is what the dry run has answered."""
+    """Request to act on all matching transactions; `version` comes from the dry run."""
 
     reason: str
     version: str = ""
@@ -68,96 +71,107 @@ class AskMany(Filter, frozen=True, kw_only=True):
 
 
 class Acting:
-    """Acts for a person who is named with each call."""
+    """Runs operator actions on transactions. The `by` parameters name the operator."""
 
-    def __init__(self, coordinator: Coordinator, watcher: Watcher) -> None:
+    def __init__(self, coordinator: Coordinator, poller: Watcher) -> None:
         self._coordinator = coordinator
-        self._watcher = watcher
+        self._watcher = poller
 
-    async def retry(self, text: str, ask: Ask) -> Done:
-        """Drive it to its end now, as the sweep would. Refused while its owner may still decide."""
-        view = await self._seen(read_id(text), ask)
-        return await self._retry(view, ask.dry_run)
+    async def retry(self, text: str, request: Ask) -> Done:
+        """Run recovery for a transaction now. Rejected while its owner may still decide."""
+        view = await self._seen(read_id(text), request)
+        return await self._retry(view, request.dry_run)
 
-    async def resolve(self, text: str, ask: AskResolve, by: str) -> Done:
-        """Propose abort, or end one quarantined branch by a person's word."""
-        view = await self._seen(read_id(text), ask)
-        branch = ask.branch or None
-        return await self._resolve(view.transaction, ask.verb, branch, ask, by)
+    async def resolve(self, text: str, request: AskResolve, by: str) -> Done:
+        """Propose abort, or resolve one quarantined branch by operator decision."""
+        view = await self._seen(read_id(text), request)
+        branch = request.branch or None
+        return await self._resolve(view.transaction, request.verb, branch, request, by)
 
-    async def forget(self, text: str, ask: Ask, by: str) -> Done:
-        """Acknowledge what ended against the decision."""
-        view = await self._seen(read_id(text), ask)
-        return await self._forget(view.transaction, ask.reason, by, ask.dry_run)
+    async def forget(self, text: str, request: Ask, by: str) -> Done:
+        """Acknowledge a transaction's heuristic outcomes."""
+        view = await self._seen(read_id(text), request)
+        return await self._forget(view.transaction, request.reason, by, request.dry_run)
 
-    def many(self, action: str, ask: AskMany, by: str) -> list[One]:
-        """All that the filter leaves, to retry, abort or forget each."""
-        acts: dict[str, Callable[[View], Awaitable[Done]]] = {
-            "retry": lambda view: self._retry(view, ask.dry_run),
-            "abort": lambda view: self._resolve(view.transaction, "abort", None, ask, by),
-            "forget": lambda view: self._forget(view.transaction, ask.reason, by, ask.dry_run),
+    def many(self, action: str, request: AskMany, by: str) -> list[One]:
+        """Return one pending retry, abort or forget for each matching transaction."""
+        handlers: dict[str, Callable[[View], Awaitable[Done]]] = {
+            "retry": lambda view: self._retry(view, request.dry_run),
+            "abort": lambda view: self._resolve(view.transaction, "abort", None, request, by),
+            "forget": lambda view: self._forget(
+                view.transaction, request.reason, by, request.dry_run
+            ),
         }
-        checked_reason(ask.reason)
+        checked_reason(request.reason)
         return [
-            One(view.transaction, view.version, partial(acts[action], view))
-            for view in ask.select(self._watcher.sight)
+            One(view.transaction, view.version, partial(handlers[action], view))
+            for view in request.select(self._watcher.sight)
         ]
 
-    async def _seen(self, transaction: TransactionId, ask: Ask) -> View:
-        """The transaction as it stands, if that is what the caller has seen."""
-        checked_reason(ask.reason)
+    async def _seen(self, transaction: TransactionId, request: Ask) -> View:
+        """Return the transaction's current view, provided that it has the requested version."""
+        checked_reason(request.reason)
         view = (await look(self._coordinator, only=transaction)).view(transaction)
         if view is None:
             raise Problem(
-                404, f"there is no transaction {transaction}", "look at the list: it has ended"
+                404, f"there is no transaction {transaction}", "check the list: it has finished"
             )
-        if view.version != ask.version:
+        if view.version != request.version:
             raise changed(f"transaction {transaction}", view.version)
         return view
 
     async def _retry(self, view: View, dry_run: bool) -> Done:
         transaction, engine = view.transaction, self._coordinator.engine()
-        picture = await look(self._coordinator, only=transaction)
-        record = picture.records.get(transaction)
+        snapshot = await look(self._coordinator, only=transaction)
+        record = snapshot.records.get(transaction)
         if view.state is State.NEEDS_PERSON or view.state is State.FINISHED:
-            raise Problem(409, f"{transaction} is {view.state}", "look at what its page offers")
+            raise Problem(
+                409, f"{transaction} is {view.state}", "see its page for the available actions"
+            )
         if record is None and view.state is State.IN_FLIGHT:
             raise Problem(
                 409,
-                f"the owner of {transaction} lives and may still commit it",
+                f"the owner of {transaction} is alive and may still commit it",
                 "wait for its deadline, or abort it",
             )
         if dry_run:
-            stands = "nothing" if record is None else record.decision.verdict
-            told = f"transaction {transaction}: the log says {stands}; every branch would be"
-            return Done(dry_run=True, said=f"{told} asked to end accordingly")
+            verdict = "nothing" if record is None else record.decision.verdict
+            message = f"transaction {transaction}: the log says {verdict}; every branch would be"
+            return Done(dry_run=True, said=f"{message} completed accordingly")
         driver = engine.drivers.get(transaction)
         if driver is None:
-            branches = tuple(picture.held.get(transaction, ()))
+            branches = tuple(snapshot.held.get(transaction, ()))
             driver = await engine.recover(Case(transaction, branches, record))
         await driver.until_over(engine.settings.timeout_max)
         self._watcher.hurry()
         if driver.core.phase is Phase.ENDED:
             return Done(dry_run=False, said=f"transaction {transaction}: {driver.outcome}")
-        why = "; ".join(driver.left) or driver.broken or f"left while {driver.core.phase}"
-        return Done(dry_run=False, said="", left=f"{why}; the sweep tries again")
+        cause = "; ".join(driver.left) or driver.broken or f"left while {driver.core.phase}"
+        return Done(dry_run=False, said="", left=f"{cause}; the sweep tries again")
 
     async def _resolve(
-        self, transaction: TransactionId, verb: str, branch: str | None, ask: Ask | AskMany, by: str
+        self,
+        transaction: TransactionId,
+        verb: str,
+        branch: str | None,
+        request: Ask | AskMany,
+        by: str,
     ) -> Done:
         try:
-            order = read_order(transaction, verb, branch, ask.reason, by=by, dry_run=ask.dry_run)
+            order = read_order(
+                transaction, verb, branch, request.reason, by=by, dry_run=request.dry_run
+            )
             resolution = await resolve(self._coordinator, order)
-        except Refusal as refusal:
+        except Refusal as rejection:
             raise Problem(
-                409, str(refusal), "look at the recorded decision, and ask for that"
-            ) from refusal
+                409, str(rejection), "check the recorded decision, and request that outcome"
+            ) from rejection
         except ConfigurationError as error:
             raise Problem(400, str(error), "correct it and send it again") from error
         except TransactionError as error:
-            raise Problem(503, str(error), "try again once it answers") from error
+            raise Problem(503, str(error), "try again once it responds") from error
         self._watcher.hurry()
-        return Done(dry_run=ask.dry_run, said=resolution.said, left=resolution.left)
+        return Done(dry_run=request.dry_run, said=resolution.said, left=resolution.left)
 
     async def _forget(
         self, transaction: TransactionId, reason: str, by: str, dry_run: bool
@@ -168,16 +182,16 @@ class Acting:
             raise Problem(
                 409,
                 left or f"transaction {transaction} has nothing to acknowledge",
-                "end what is still prepared first" if left else "look at its page",
+                "resolve the branches that are still prepared first" if left else "see its page",
             )
         self._watcher.hurry()
         verb = "would be acknowledged" if dry_run else "acknowledged"
-        told = ", ".join(shown_incident(each) for each in result.forgotten)
-        return Done(dry_run=dry_run, said=f"{verb}: {told}", left=left)
+        message = ", ".join(shown_incident(incident) for incident in result.forgotten)
+        return Done(dry_run=dry_run, said=f"{verb}: {message}", left=left)
 
 
 def checked_reason(text: str) -> str:
-    """Why a person does it, in one line; a `Problem` for what is no reason."""
+    """Normalize an operator's reason to one line; raise a 400 problem if it is invalid."""
     try:
         return read_reason(text)
     except NoReason as error:

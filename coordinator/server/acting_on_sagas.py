@@ -1,4 +1,4 @@
-"""What a person may do to a saga: cancel, resume, compensate, or skip one compensation."""
+"""Operator actions on sagas: cancel, resume, compensate, skip a compensation, send an event."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ _VERBS: dict[str, Callable[[Course, str, str], Judgement]] = {
     "compensate": intervening.compensate,
 }
 _WOULD = {
-    "cancel": "would be asked to go back",
-    "resume": "would go on",
-    "compensate": "would go back",
-    "skip": "would not wait for that compensation any more",
+    "cancel": "would be cancelled",
+    "resume": "would be resumed",
+    "compensate": "would be compensated",
+    "skip": "would skip that compensation",
 }
 
 
 class AskSkip(Ask, frozen=True, kw_only=True):
-    """`step` is the one whose compensation nobody waits for any more."""
+    """Request to skip the compensation of `step`."""
 
     step: str
 
@@ -53,9 +53,10 @@ class AskSkip(Ask, frozen=True, kw_only=True):
 
 
 class AskSend(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An event for the saga function, with its `value`; or with `text`, as people type a value.
+    """Request to send an event to a saga.
 
-    Of all events with one `key` the first counts.
+    The payload is `value`, or `text` to be parsed like command-line input. Of several events with
+    the same `key`, only the first is delivered.
     """
 
     event: str
@@ -67,12 +68,15 @@ class AskSend(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def about(self) -> str:
-        """For the audit log, which does not tell what users work on."""
+        """The event name for the audit log, which must not contain application data."""
         return self.event
 
 
 class AskManySagas(SagaFilter, frozen=True, kw_only=True):
-    """For all that a filter leaves of those that have not ended; see `AskMany`."""
+    """Request to act on all unfinished sagas that match a filter.
+
+    `version` is the value that the dry run returned.
+    """
 
     reason: str
     version: str = ""
@@ -85,96 +89,103 @@ class AskManySagas(SagaFilter, frozen=True, kw_only=True):
 
 
 async def intervene_in_many(
-    coordinator: Coordinator, verb: str, ask: AskManySagas, by: str
+    coordinator: Coordinator, verb: str, request: AskManySagas, by: str
 ) -> list[One]:
-    """All that the filter leaves, to `intervene` in each; whom the verb does not suit refuses."""
-    checked_reason(ask.reason)
-    ask.check()
-    sagas, found = await opened(coordinator), []
+    """Return one pending intervention for each unfinished saga that matches the filter.
+
+    Sagas to which `verb` does not apply reject it when the intervention runs.
+    """
+    checked_reason(request.reason)
+    request.check()
+    sagas, targets = await opened(coordinator), []
     async for run in every_run(sagas, ended_too=False):
-        if ask.has(await view_saga(sagas, run)):
-            one = Ask(reason=ask.reason, version=str(run.entries), dry_run=ask.dry_run)
-            act = partial(_intervene, sagas.journal, run.start.saga, verb, one, by)
-            found.append(One(run.start.saga, one.version, act))
-        if len(found) > MANY_MOST:
+        if request.has(await view_saga(sagas, run)):
+            item_request = Ask(
+                reason=request.reason, version=str(run.entries), dry_run=request.dry_run
+            )
+            act = partial(_intervene, sagas.journal, run.start.saga, verb, item_request, by)
+            targets.append(One(run.start.saga, item_request.version, act))
+        if len(targets) > MANY_MOST:
             break
-    return found
+    return targets
 
 
-async def intervene(coordinator: Coordinator, saga: str, verb: str, ask: Ask, by: str) -> Done:
-    """Write what a person asks for into the saga's journal, where whoever runs it finds it."""
-    checked_reason(ask.reason)
-    return await _intervene((await opened(coordinator)).journal, saga, verb, ask, by)
+async def intervene(coordinator: Coordinator, saga: str, verb: str, request: Ask, by: str) -> Done:
+    """Append an operator action to the saga's journal, where the saga's owner picks it up."""
+    checked_reason(request.reason)
+    return await _intervene((await opened(coordinator)).journal, saga, verb, request, by)
 
 
-async def _intervene(journal: Journal, saga: str, verb: str, ask: Ask, by: str) -> Done:
+async def _intervene(journal: Journal, saga: str, verb: str, request: Ask, by: str) -> Done:
     run = await journal.find_saga(saga)
     if run is None:
-        raise Problem(404, f"there is no saga {saga}", "look at the list of sagas")
-    if str(run.entries) != ask.version:
+        raise Problem(404, f"there is no saga {saga}", "check the list of sagas")
+    if str(run.entries) != request.version:
         raise changed(f"saga {saga}", str(run.entries))
-    judge = partial(_judge, saga, verb, ask, by)
-    judged: Judgement | None
+    evaluate = partial(_judge, saga, verb, request, by)
+    result: Judgement | None
     try:
-        if isinstance(ask, AskSkip) and is_action(run.start):
-            judged = await skip_participant(
-                journal, run.start.run, ask.step, by, checked_reason(ask.reason),
-                dry_run=ask.dry_run,
+        if isinstance(request, AskSkip) and is_action(run.start):
+            result = await skip_participant(
+                journal, run.start.run, request.step, by, checked_reason(request.reason),
+                dry_run=request.dry_run,
             )  # fmt: skip
-            if judged is not None and judged.contradicts:
-                raise Problem(409, f"saga {saga} {judged.told}", "look at what its page offers")
-        elif ask.dry_run:
-            judged = judge(Course.read(await journals.read_entries(journal, run.start.run)))
+            if result is not None and result.contradicts:
+                raise Problem(
+                    409, f"saga {saga} {result.told}", "see its page for the available actions"
+                )
+        elif request.dry_run:
+            result = evaluate(Course.read(await journals.read_entries(journal, run.start.run)))
         else:
-            judged = await journals.intervene(await select_journal(journal, saga), saga, judge)
+            result = await journals.intervene(await select_journal(journal, saga), saga, evaluate)
     except (ValueError, ProtocolError) as error:
         raise _unreadable(saga, error) from error
-    if judged is None:
-        raise Problem(404, f"there is no saga {saga}", "it has ended and is forgotten")
-    needless = judged.event is None
-    told = _WOULD[verb] if ask.dry_run and not needless else judged.told
-    return Done(dry_run=ask.dry_run, said=f"saga {saga} {told}", needless=needless)
+    if result is None:
+        raise Problem(404, f"there is no saga {saga}", "it has finished and was purged")
+    needless = result.event is None
+    message = _WOULD[verb] if request.dry_run and not needless else result.told
+    return Done(dry_run=request.dry_run, said=f"saga {saga} {message}", needless=needless)
 
 
-async def send_event(coordinator: Coordinator, saga: str, ask: AskSend, by: str) -> Done:
-    """Send a saga an event; who runs the saga finds it in the journal."""
+async def send_event(coordinator: Coordinator, saga: str, request: AskSend, by: str) -> Done:
+    """Append an event to the saga's journal, where the saga's owner picks it up."""
     journal = await select_journal((await opened(coordinator)).journal, saga)
     try:
-        value = sending.read_value(ask.text) if ask.text else ask.value
-        sent = sending.made(ask.event, value, ask.key or None, by)
+        value = sending.read_value(request.text) if request.text else request.value
+        sent = sending.made(request.event, value, request.key or None, by)
     except TransactionError as error:
-        raise Problem(400, one_line(error), "look into /api/v1/openapi.json") from error
+        raise Problem(400, one_line(error), "see /api/v1/openapi.json") from error
 
-    def judge(course: Course) -> Judgement:
-        judged = intervening.send(course, sent)
-        return Judgement(judged.told, contradicts=judged.contradicts) if ask.dry_run else judged
+    def evaluate(state: Course) -> Judgement:
+        result = intervening.send(state, sent)
+        return Judgement(result.told, contradicts=result.contradicts) if request.dry_run else result
 
     try:
-        judged = await journals.intervene(journal, saga, judge)
+        result = await journals.intervene(journal, saga, evaluate)
     except (ValueError, ProtocolError) as error:
         raise _unreadable(saga, error) from error
-    if judged is None:
+    if result is None:
         raise Problem(404, f"there is no saga {saga}", "it was never started, or has ended")
-    if judged.contradicts:
-        raise Problem(409, f"saga {saga} {judged.told}", "look at its page")
-    needless = judged.event is None and not ask.dry_run
-    return Done(dry_run=ask.dry_run, said=f"saga {saga} {judged.told}", needless=needless)
+    if result.contradicts:
+        raise Problem(409, f"saga {saga} {result.told}", "see its page")
+    needless = result.event is None and not request.dry_run
+    return Done(dry_run=request.dry_run, said=f"saga {saga} {result.told}", needless=needless)
 
 
 def _unreadable(saga: str, error: Exception) -> Problem:
-    why = f"the journal of saga {saga} cannot be read: {one_line(error)}"
+    message = f"the journal of saga {saga} cannot be read: {one_line(error)}"
     if isinstance(error, PayloadCodecError):
-        return Problem(409, why, "set payload_codec in the daemon's configuration")
-    return Problem(409, why, "run a version of syncpoint that can")
+        return Problem(409, message, "set payload_codec in the daemon's configuration")
+    return Problem(409, message, "run a version of syncpoint that can")
 
 
-def _judge(saga: str, verb: str, ask: Ask, by: str, course: Course) -> Judgement:
-    """What stands against it is a `Problem`."""
-    reason = checked_reason(ask.reason)
-    if isinstance(ask, AskSkip):
-        judged = intervening.skip(course, ask.step, by, reason)
+def _judge(saga: str, verb: str, request: Ask, by: str, state: Course) -> Judgement:
+    """Evaluate an action against the saga's state; raise `Problem` if it is not allowed."""
+    reason = checked_reason(request.reason)
+    if isinstance(request, AskSkip):
+        result = intervening.skip(state, request.step, by, reason)
     else:
-        judged = _VERBS[verb](course, by, reason)
-    if judged.contradicts:
-        raise Problem(409, f"saga {saga} {judged.told}", "look at what its page offers")
-    return judged
+        result = _VERBS[verb](state, by, reason)
+    if result.contradicts:
+        raise Problem(409, f"saga {saga} {result.told}", "see its page for the available actions")
+    return result

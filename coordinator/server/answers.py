@@ -1,7 +1,8 @@
-"""What the HTTP API answers and the dashboard shows: one value each, for both.
+"""Response types shared by the HTTP API and the dashboard.
 
-The OpenAPI document is made from these types. Times are milliseconds since the epoch where the name
-ends in `_ms`, and seconds where it ends in `_seconds`.
+The OpenAPI document is generated from these types; `server.openapi` pins their published names.
+Fields that end in `_ms` are milliseconds since the epoch, and those that end in `_seconds` are
+durations.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from syncpoint.saga.timeline import Timeline
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True):
-    """How a transaction stands.
+    """Fields common to all representations of a transaction.
 
-    `version` changes with its state; an action names the one that its caller has seen. `ended` is
-    how many branches have ended.
+    `version` changes with the transaction's state, and actions must send the version that the
+    caller saw. `ended` is the number of completed branches.
     """
 
     transaction: str
@@ -45,17 +46,17 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Listed(Standing, frozen=True, kw_only=True):
-    """A transaction as the list has it."""
+    """A transaction in a list."""
 
     branches: Sequence[BranchView]
 
 
 class Transactions(msgspec.Struct, frozen=True, kw_only=True):
-    """A page of them; `after` continues it and is null on the last one.
+    """A page of transactions. `after` is the cursor for the next page, or null on the last one.
 
-    The oldest come first, but of those that are finished the newest. `matching` is how many there
-    are on all pages, and null for finished ones, which nobody counts. `unreachable` are
-    participants that did not say what they hold, with the reason.
+    Unfinished transactions are listed oldest first, finished ones newest first. `matching` is the
+    total over all pages; it is null for finished transactions, which are not counted. `unreachable`
+    maps participants that could not be scanned to the reason.
     """
 
     transactions: Sequence[Listed]
@@ -67,15 +68,16 @@ class Transactions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Branch(ShownBranch, frozen=True, kw_only=True):
-    """`last_error` is why this daemon could not end it, the last time that it tried."""
+    """A transaction branch. `last_error` is from this daemon's last attempt to complete it."""
 
     last_error: str = ""
 
 
 class Option(msgspec.Struct, frozen=True):
-    """Something that a person may do now; `explains` says what comes of it.
+    """An action that an operator can take now; `explains` describes its effect.
 
-    `action` is the end of its path, `asks` what is sent along beside the reason and the version.
+    `action` is the last segment of its path. `asks` holds the parameters to send in addition to the
+    reason and the version.
     """
 
     action: str
@@ -85,12 +87,12 @@ class Option(msgspec.Struct, frozen=True):
 
 
 class Transaction(Standing, frozen=True, kw_only=True):
-    """All that is known of one.
+    """Full details of a transaction.
 
-    `decision` is what the log says, or nothing; of each branch `recorded` is what the log says and
-    `holds` what its resource has at this moment. `blocked` are the sessions that wait for it,
-    `blocked_unknown` the participants that could not tell. `tries` is how often this daemon tried
-    in vain to end it.
+    `decision` is the decision in the log, or "nothing". For each branch, `recorded` is its state in
+    the log and `holds` its current state at the resource. `blocked` lists the sessions that wait
+    for the transaction, and `blocked_unknown` the participants that could not report them. `tries`
+    counts this daemon's failed attempts to complete it.
     """
 
     decision: str
@@ -106,7 +108,7 @@ class Transaction(Standing, frozen=True, kw_only=True):
 
 
 class Alert(msgspec.Struct, frozen=True):
-    """Something that is not as it should be; `page` is where more is told of it."""
+    """A problem shown on the overview; `page` links to the details."""
 
     name: str
     text: str
@@ -115,10 +117,10 @@ class Alert(msgspec.Struct, frozen=True):
 
 
 class Participant(msgspec.Struct, frozen=True, kw_only=True):
-    """A participant, as it was seen last. `why_away` is empty while it answers.
+    """The last known status of a participant. `why_away` is empty while it is reachable.
 
-    `in_doubt` are the transactions in doubt with a branch to be ended there, and `oldest_seconds`
-    is the age of the oldest.
+    `in_doubt` counts in-doubt transactions with an unresolved branch there, and `oldest_seconds` is
+    the age of the oldest.
     """
 
     participant: str
@@ -131,7 +133,7 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Work(StrEnum):
-    """Whether a member begins transactions: while draining it still ends what it has begun."""
+    """Whether a member accepts new transactions. A draining member finishes its running ones."""
 
     SERVING = "serving"
     DRAINING = "draining"
@@ -140,13 +142,12 @@ class Work(StrEnum):
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """A living coordinator, which is a process of a host.
+    """A live coordinator process.
 
-    `working` is how many of its transactions have not ended, of which those in flight are older
-    than a second, and `sagas` how many sagas it runs. `order` is what a person has asked of it
-    last, and `version` changes with that. `clock_seconds` is how far the clock of its last beat is
-    ahead of this daemon's: where it is far behind, the member hangs or was not heard, or its clock
-    is wrong.
+    `working` counts its unfinished transactions, `in_flight` those older than a second, and `sagas`
+    the sagas that it runs. `order` is the latest drain or resume order, and `version` changes with
+    it. `clock_seconds` is how far its last heartbeat is ahead of this daemon's clock; a large
+    negative value means a hung member, missed heartbeats or clock skew.
     """
 
     member: str
@@ -167,14 +168,14 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OneMember(Member, frozen=True, kw_only=True):
-    """A member, with the oldest transactions that it owns, and what may be asked of it."""
+    """A member with its oldest transactions and the available actions."""
 
     transactions: Sequence[Listed]
     options: Sequence[Option]
 
 
 class LogStatus(msgspec.Struct, frozen=True):
-    """How the decision log answers this daemon: seconds that half, and 99 of 100, took at most."""
+    """Decision log health as seen by this daemon, with p50 and p99 read latency."""
 
     kind: str
     median_seconds: float | None
@@ -185,10 +186,10 @@ class LogStatus(msgspec.Struct, frozen=True):
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """How the cluster is. `healthy` only if there is no alert and everybody has answered.
+    """Cluster status. `healthy` is true only if there are no alerts and everything responded.
 
-    `needs` is how many transactions and sagas need a person. `longest` are the few transactions
-    that wait for longest: for a person first, then for recovery, then for their owners.
+    `needs` counts the items that need attention. `longest` lists the longest-waiting transactions:
+    first those that need attention, then in-doubt ones, then in-flight ones.
     """
 
     cluster: str
@@ -206,7 +207,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Checked(msgspec.Struct, frozen=True, kw_only=True):
-    """What is set at a participant, or the log, against what is needed."""
+    """Configuration findings for one participant or the decision log."""
 
     name: str
     findings: Sequence[Finding]
@@ -214,7 +215,7 @@ class Checked(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The log first, then the participants. `checked_ms` is when they were asked."""
+    """Configuration findings for the log, then the participants, as of `checked_ms`."""
 
     checked_ms: int
     must_change: int
@@ -223,26 +224,26 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Locks(msgspec.Struct, frozen=True):
-    """All that are held, by name."""
+    """All held locks, ordered by name."""
 
     locks: Sequence[LockView]
 
 
 class OneLock(msgspec.Struct, frozen=True):
-    """One of them, and what a person may do about it."""
+    """A held lock and the available actions."""
 
     lock: LockView
     options: Sequence[Option]
 
 
 class Members(msgspec.Struct, frozen=True):
-    """All that live, this daemon first."""
+    """All live members, this daemon first."""
 
     members: Sequence[Member]
 
 
 class Need(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that only a person can end: `evidence` is what was found, `next` what to do."""
+    """An item that only an operator can resolve, with its `evidence` and the `next` step."""
 
     kind: str
     subject: str
@@ -254,22 +255,23 @@ class Need(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Needs(msgspec.Struct, frozen=True):
-    """The oldest first."""
+    """Items that need attention, oldest first."""
 
     needs: Sequence[Need]
 
 
 class Sagas(msgspec.Struct, frozen=True):
-    """A page of sagas in the order in which they began; `after` continues it."""
+    """A page of sagas in start order; `after` is the cursor for the next page."""
 
     sagas: Sequence[SagaView]
     after: str | None
 
 
 class Saga(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is known of one. `version` changes with every entry of its journal.
+    """Full details of a saga. `version` changes with every journal entry.
 
-    `service` is whose it is; `waits_for` is that too while none of its processes goes on with it.
+    `service` is the owning service. `waits_for` names that service while none of its processes is
+    running the saga.
     """
 
     saga: str
@@ -287,9 +289,10 @@ class Saga(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of an action, or would: `left` is what is still to be done, and by whom.
+    """Result of an action or its dry run.
 
-    `needless` says that nothing has to be done, and nothing was.
+    `said` describes what was done, and `left` what remains and who will do it. `needless` is true
+    if there was nothing to do.
     """
 
     dry_run: bool
@@ -299,12 +302,12 @@ class Done(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def told(self) -> str:
-        """For the audit log."""
+        """The outcome text for the audit log."""
         return "; ".join(filter(None, (self.said, self.left)))
 
 
 class Planned(msgspec.Struct, frozen=True):
-    """One of many: what would come of the action, or why it is needless or cannot be had."""
+    """Result of a bulk action for one target, or why it was unnecessary or rejected."""
 
     target: str
     said: str
@@ -313,9 +316,9 @@ class Planned(msgspec.Struct, frozen=True):
 
 
 class Bulk(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of an action on many, or would. `version` is theirs all, to be sent back.
+    """Result of a bulk action or its dry run. Send `version` back to confirm a dry run.
 
-    Of the `matching` it is `done` to some, `needless` for others, and `refused` for the rest.
+    `matching` is the sum of `done`, `needless` (nothing to do) and `refused`.
     """
 
     dry_run: bool
@@ -328,12 +331,12 @@ class Bulk(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def told(self) -> str:
-        """For the audit log."""
+        """The outcome text for the audit log."""
         return f"{self.done} of {self.matching}"
 
 
 class Change(msgspec.Struct, frozen=True):
-    """A transaction that is new or has changed; `finished` says that it is gone."""
+    """A new or changed transaction; state `finished` means that it has left the list."""
 
     transaction: str
     state: State
@@ -341,7 +344,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class News(msgspec.Struct, frozen=True):
-    """An event: what has changed since the one before, the newest hundred at most."""
+    """A server-sent event with up to the last 100 changes since the previous event."""
 
     number: int
     at_ms: int

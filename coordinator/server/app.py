@@ -1,7 +1,7 @@
-"""What the daemon answers.
+"""The daemon's ASGI application.
 
-`/healthz`, `/readyz` and `/metrics` are for machines that look after it. The HTTP API is under
-`/api/v1`, and what people look at under `/`: see `coordinator.server.desk`.
+`/healthz`, `/readyz` and `/metrics` serve monitoring systems. The HTTP API is under `/api/v1` and
+the dashboard under `/`; both come from the table in `api.endpoints`.
 """
 
 from __future__ import annotations
@@ -27,50 +27,53 @@ from syncpoint.coordinator.server.lra import Interface
 from syncpoint.coordinator.server.principal import Role
 
 
-def make_app(desk: Desk, entrance: Entrance, lra: Interface | None = None) -> Starlette:
-    """The application over a desk, whose coordinator may be closed.
+def make_app(context: Desk, authenticator: Entrance, lra: Interface | None = None) -> Starlette:
+    """Create the application. The context's coordinator need not be open yet.
 
-    `lra` is the interface for long running actions.
+    `lra` is the LRA coordinator API, if enabled.
     """
     registry = CollectorRegistry(auto_describe=True)
-    registry.register(Metrics(desk.coordinator))
+    registry.register(Metrics(context.coordinator))
     ProcessCollector(registry=registry)
 
     async def alive(request: Request) -> Response:
         return PlainTextResponse("alive\n")
 
     async def ready(request: Request) -> Response:
-        found = await desk.health.look()
-        status = 200 if found.ready else 503
-        # A reason names hosts, databases and roles, which are nothing for strangers.
-        told = {"ready": found.ready} if visitor_of(request) is None else found
-        return Response(msgspec.json.encode(told), status, media_type="application/json")
+        readiness = await context.health.look()
+        status = 200 if readiness.ready else 503
+        # Reasons name hosts, databases and roles, so hide them from anonymous clients.
+        body = {"ready": readiness.ready} if visitor_of(request) is None else readiness
+        return Response(msgspec.json.encode(body), status, media_type="application/json")
 
     async def metrics(request: Request) -> Response:
-        encode, kind = choose_encoder(request.headers.get("accept", ""))
-        return Response(encode(registry), media_type=kind)
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        return Response(encode(registry), media_type=content_type)
 
     app = Starlette(
         routes=[
             route("/healthz", alive, role=None),
             route("/readyz", ready, role=None),
-            route("/metrics", metrics, role=None if entrance.open_metrics else Role.READER),
-            *login_routes(entrance),
+            route("/metrics", metrics, role=None if authenticator.open_metrics else Role.READER),
+            *login_routes(authenticator),
             *(lra.routes() if lra else ()),
-            *interface_routes(desk),
+            *interface_routes(context),
         ],
-        middleware=[Middleware(Guard, entrance=entrance)],
+        middleware=[Middleware(Guard, entrance=authenticator)],
         exception_handlers={HTTPException: answer},
     )
-    app.router.redirect_slashes = False  # it names an origin, which is another before a proxy
-    _refuse_own_path(app, entrance.path)
+    app.router.redirect_slashes = False  # the redirect's origin is wrong behind a proxy
+    _refuse_own_path(app, authenticator.path)
     return app
 
 
 def _refuse_own_path(app: Starlette, path: str) -> None:
-    """Below the path of a page it could not be seen whether a proxy has taken its path away."""
-    firsts = {str(getattr(each, "path", "")).split("/")[1] for each in app.routes}
-    if path and path.split("/")[1] in firsts:
+    """Reject a root path that collides with a route.
+
+    With such a path, the daemon could not tell whether a proxy had already stripped it.
+    """
+    top_level = {str(getattr(app_route, "path", "")).split("/")[1] for app_route in app.routes}
+    if path and path.split("/")[1] in top_level:
         raise ConfigurationError(
             f"serve.path is {path!r}, and the daemon has a page there: choose another, such as "
             "'/syncpoint'"

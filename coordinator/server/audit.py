@@ -1,10 +1,10 @@
-"""The audit log: who did what, when and why, written before it takes effect.
+"""The audit log: a record of every action, written before the action takes effect.
 
-One JSON object a line, in a file that only grows. Each line carries the SHA-256 of its own text and
-that of the line before it, so that a line which was changed, taken out or put in is found. Whoever
-writes holds a lock on the file, so that a daemon, others beside it and commands share one chain.
+The file is append-only, with one JSON object per line. Each line contains its own SHA-256 and that
+of the previous line, so changed, removed or inserted lines are detected. Writers lock the file, so
+several daemons and CLI commands can share one chain.
 
-It names actions, targets and reasons, never what users' work holds, and no secret.
+Entries name actions, targets and reasons, but never application data or secrets.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ logger = logging.getLogger("syncpoint.audit")
 
 BLOCK = 65_536
 TEXT_MAX = 1_000
-"""Longer texts are cut: what is written comes from outside."""
+"""Longer texts are truncated, since they are untrusted input."""
 
 _FIRST = "0" * 64
 _NO_HASH = b',"hash":""}'
@@ -41,13 +41,12 @@ _HASH = b',"hash":"%s"}\n'
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One line.
+    """One line of the audit log.
 
-    An action has two: the first says what is going to be done, and `outcome` is empty; the second
-    says in `outcome` what became of it, and in `of` the number of the first. Where it is missing
-    the process ended in between, and the action may have taken effect. `at_ms` is by the clock of
-    who wrote it. `targets` are all that an action on many is for; with its outcome, those that it
-    was done to.
+    An action has two entries. The first announces it and has an empty `outcome`. The second has the
+    `outcome`, and `of` is the number of the first. If the second is missing, the process died in
+    between and the action may have taken effect. `at_ms` is from the writer's clock. For a bulk
+    action, `targets` lists all targets in the first entry and the affected ones in the second.
     """
 
     number: int
@@ -66,17 +65,17 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class AuditPage(msgspec.Struct, frozen=True):
-    """Entries, newest first; `older` continues it and is None at the end."""
+    """Audit entries, newest first. `older` is the cursor for the next page, or null at the end."""
 
     entries: tuple[Entry, ...]
     older: int | None
 
 
 class Verified(msgspec.Struct, frozen=True):
-    """What a look at the whole chain has found.
+    """Result of verifying the hash chain.
 
-    `problems` are in the order of the lines, each with its number in the file. `last` is the hash
-    of the last line: who keeps it elsewhere notices that lines were cut off the end.
+    `problems` are in line order. `last` is the hash of the last line; store it elsewhere to detect
+    later truncation.
     """
 
     lines: int
@@ -85,7 +84,7 @@ class Verified(msgspec.Struct, frozen=True):
 
 
 class Outcome:
-    """What became of an action, and to which `targets` of many; written at the end of its block."""
+    """An action's outcome and affected `targets`, filled in by the audited block."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -93,7 +92,7 @@ class Outcome:
 
 
 class Audit:
-    """The audit log in one file, which is made when the first line is written."""
+    """An audit log file, created on the first write."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -107,9 +106,10 @@ class Audit:
         reason: str = "",
         targets: Sequence[str] = (),
     ) -> AsyncIterator[Outcome]:
-        """Do in the block what is announced; what became of it is written at its end.
+        """Audit the enclosed block: record the action before it and the outcome after it.
 
-        Raises `AuditUnavailable` before the block if the line is not safely on the disk.
+        Raises:
+            AuditUnavailable: The first entry could not be made durable. The block does not run.
         """
         entry = await self.record(principal, action, target, reason, targets)
         outcome = Outcome()
@@ -119,12 +119,12 @@ class Audit:
             outcome.text = outcome.text or f"failed: {type(error).__name__}"
             raise
         finally:
-            # Who asked may be gone, and the line is written all the same.
+            # Write the outcome even if the request was cancelled.
             await asyncio.shield(self._end(entry, outcome.text or "done", outcome.targets))
 
     @contextmanager
     def action_here(self, principal: Principal, action: str, target: str = "") -> Iterator[None]:
-        """As `action`, for who has no event loop."""
+        """Synchronous version of `action`."""
         entry, outcome = self.write(principal, action, target), "done"
         try:
             yield
@@ -142,16 +142,17 @@ class Audit:
         reason: str = "",
         targets: Sequence[str] = (),
     ) -> Entry:
-        """Announce an action; it is on the disk when this returns.
+        """Durably record an action before it runs.
 
-        Raises `AuditUnavailable` otherwise: then it must not be done.
+        Raises:
+            AuditUnavailable: The entry was not written, so the action must not run.
         """
         return await asyncio.to_thread(
             self.write, principal, action, target, reason, targets=targets
         )
 
     async def outcome(self, entry: Entry, outcome: str, targets: Sequence[str] = ()) -> Entry:
-        """Write what became of an announced action. Raises `AuditUnavailable`."""
+        """Record the outcome of an action, or raise `AuditUnavailable`."""
         by = Principal(entry.by, entry.role, entry.way)
         return await asyncio.to_thread(
             self.write, by, entry.action, entry.target, "", outcome, entry.number, targets
@@ -161,7 +162,7 @@ class Audit:
         try:
             await self.outcome(entry, outcome, targets)
         except AuditUnavailable as error:
-            # It has taken effect, so that an exception would tell a lie.
+            # The action has taken effect, so raising would wrongly report a failure.
             message = "the outcome of line %d (%s) could not be written: %s"
             log_event(logger, logging.ERROR, "audit-failed", message, entry.number, outcome, error)
 
@@ -175,7 +176,7 @@ class Audit:
         of: int | None = None,
         targets: Sequence[str] = (),
     ) -> Entry:
-        """Add a line; for who has no event loop. Raises `AuditUnavailable`."""
+        """Append an entry synchronously, or raise `AuditUnavailable`."""
         try:
             with self._locked() as file:
                 last = self._last(file)
@@ -186,7 +187,7 @@ class Audit:
                     role=principal.role,
                     way=principal.way,
                     action=_short(action),
-                    target=target[:TEXT_MAX],  # ids have their own blanks and line ends
+                    target=target[:TEXT_MAX],  # preserve whitespace in ids
                     reason=_short(reason),
                     outcome=outcome[:TEXT_MAX],
                     of=of,
@@ -198,25 +199,28 @@ class Audit:
         except OSError as error:
             raise AuditUnavailable(
                 f"the audit log {self.path} cannot be written ({error.strerror or error}), so "
-                "nothing was done: give it room, or the rights to its folder, and try again"
+                "nothing was done: free disk space or fix the permissions of its directory, and "
+                "try again"
             ) from error
         entry = msgspec.json.decode(line, type=Entry)
         fields = {"by": entry.by, "number": entry.number, "hash": entry.hash}
-        what = f"{entry.action} {entry.target}".strip()
+        subject = f"{entry.action} {entry.target}".strip()
         message = "%s, by %s: line %d, %s"
-        log_event(logger, logging.INFO, "audited", message, what, *fields.values(), **fields)
+        log_event(logger, logging.INFO, "audited", message, subject, *fields.values(), **fields)
         return entry
 
     async def page(self, older: int | None = None, limit: int = 50) -> AuditPage:
-        """The newest entries, or those before what `older` of the page before says.
+        """Return the newest entries, or those before the cursor `older`.
 
-        What cannot be read is passed over here and found by `verify`. Raises `ConfigurationError`
-        if that is the whole file.
+        Corrupt lines are skipped; `verify` reports them.
+
+        Raises:
+            ConfigurationError: The file cannot be read.
         """
         return await asyncio.to_thread(self.read, older, limit)
 
     def read(self, older: int | None = None, limit: int = 50) -> AuditPage:
-        """As `page`, for who has no event loop."""
+        """Synchronous version of `page`."""
         try:
             with self.path.open("rb") as file:
                 end = file.seek(0, os.SEEK_END)
@@ -225,15 +229,16 @@ class Audit:
             return AuditPage((), None)
         except OSError as error:
             raise self._unreadable(error) from error
-        found = tuple(entry for _, line in lines if (entry := _read(line)) is not None)
-        return AuditPage(found, lines[-1][0] if lines and lines[-1][0] > 0 else None)
+        entries = tuple(entry for _, line in lines if (entry := _read(line)) is not None)
+        return AuditPage(entries, lines[-1][0] if lines and lines[-1][0] > 0 else None)
 
     def verify(self, known: str = "") -> Verified:
-        """Read the whole chain, in which the hash `known` has to be, if one is given.
+        """Verify the whole hash chain and, if `known` is given, that it contains that hash.
 
-        Raises `ConfigurationError` if there is no file to read.
+        Raises:
+            ConfigurationError: The file is missing or unreadable.
         """
-        problems, previous, number, count, met = [], _FIRST, 0, 0, not known
+        problems, previous, number, count, has_known = [], _FIRST, 0, 0, not known
         try:
             with self.path.open("rb") as file:
                 for count, line in enumerate(file, 1):
@@ -244,21 +249,21 @@ class Audit:
                     if (entry.previous, entry.number) != (previous, number + 1):
                         problems.append(f"line {count} does not follow the one before it")
                     previous, number = entry.hash, entry.number
-                    met = met or entry.hash == known
+                    has_known = has_known or entry.hash == known
         except OSError as error:
             raise self._unreadable(error) from error
-        if not met:
+        if not has_known:
             problems.append(f"no line has the hash {known}: lines were taken away, or all changed")
         return Verified(count, previous, tuple(problems))
 
     def _unreadable(self, error: OSError) -> ConfigurationError:
-        why = f"the audit log {self.path} cannot be read: {error.strerror}"
+        message = f"the audit log {self.path} cannot be read: {error.strerror}"
         hint = ": do this as the daemon's user" if isinstance(error, PermissionError) else ""
-        return ConfigurationError(why + hint)
+        return ConfigurationError(message + hint)
 
     @contextmanager
     def _locked(self) -> Iterator[BinaryIO]:
-        """The file, for this writer alone."""
+        """Open the file with an exclusive lock."""
         new = not self.path.exists()
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         with os.fdopen(os.open(self.path, flags, 0o600), "r+b", buffering=0) as file:
@@ -268,7 +273,10 @@ class Audit:
             yield file
 
     def _last(self, file: BinaryIO) -> Entry | None:
-        """The last whole line. What a crash has cut off was never announced, and is taken away."""
+        """Return the last complete entry.
+
+        A partial line left by a crash is truncated; its write never succeeded.
+        """
         end = file.seek(0, os.SEEK_END)
         for start, line in _before(file, end, 1):
             if not line.endswith(b"\n"):
@@ -288,13 +296,13 @@ def _short(text: str) -> str:
 
 
 def _sealed(entry: Entry) -> bytes:
-    """The line of an entry, which ends with the hash of the text before that."""
+    """Encode an entry as a line that ends with the hash of the preceding text."""
     text = msgspec.json.encode(entry).removesuffix(_NO_HASH)
     return text + _HASH % hashlib.sha256(text).hexdigest().encode()
 
 
 def _read(line: bytes) -> Entry | None:
-    """The entry of a line, if nothing of it was changed."""
+    """Decode a line, or return None if it is corrupt."""
     text = line[: -len(_HASH % bytes(64))]
     if line != text + _HASH % hashlib.sha256(text).hexdigest().encode():
         return None
@@ -305,7 +313,7 @@ def _read(line: bytes) -> Entry | None:
 
 
 def _append(file: BinaryIO, line: bytes) -> None:
-    """Write a line and make it durable, or leave nothing of it."""
+    """Append a line and fsync it; on failure, remove any partial write."""
     end = file.seek(0, os.SEEK_END)
     try:
         if file.write(line) != len(line):
@@ -317,15 +325,15 @@ def _append(file: BinaryIO, line: bytes) -> None:
 
 
 def _before(file: BinaryIO, end: int, limit: int) -> list[tuple[int, bytes]]:
-    """The last lines that end at or before `end`, the last first, each with where it begins."""
+    """Return (offset, line) for up to `limit` lines ending at or before `end`, last first."""
     start, text = end, b""
     while start > 0 and text.count(b"\n") <= limit:
         size = min(BLOCK, start)
         start -= size
         file.seek(start)
         text = file.read(size) + text
-    found = []
+    lines = []
     for line in reversed(BytesIO(text).readlines()):
         end -= len(line)
-        found.append((end, line))
-    return found[:limit]
+        lines.append((end, line))
+    return lines[:limit]

@@ -1,4 +1,4 @@
-"""What a request brings as JSON, if every reader reads the same in it."""
+"""Strict parsing of JSON request bodies, rejecting input on which parsers disagree."""
 
 from __future__ import annotations
 
@@ -11,37 +11,39 @@ from syncpoint.coordinator.server.problems import Problem
 
 
 def read_json(body: bytes) -> object:
-    """The value of a body, an empty object for none. Raises `Problem` for what is no JSON.
+    """Parse a request body; an empty body yields an empty object.
 
-    So is a name that stands there twice, of which readers take the one or the other.
+    Raises:
+        HTTPProblem: The body is invalid JSON or has duplicate keys, which parsers resolve
+            differently.
     """
     try:
-        text = body.decode("utf-8-sig")  # some editors begin a file with a mark
-        found: object = json.loads(text.strip() or "{}", **_HOOKS)
-        json.dumps(found, ensure_ascii=False).encode()  # fails for halves of characters
+        text = body.decode("utf-8-sig")  # some editors write a byte order mark
+        parsed: object = json.loads(text.strip() or "{}", **_HOOKS)
+        json.dumps(parsed, ensure_ascii=False).encode()  # fails on lone surrogates
     except UnicodeError as error:
         raise _no_json("it is not UTF-8") from error
     except RecursionError as error:
         raise _no_json("it is nested too deeply") from error
     except ValueError as error:
         raise _no_json(one_line(error)) from error
-    return found
+    return parsed
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    parsed: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
-            raise ValueError(f"{name[:100]!r} is there twice")
-        found[name] = value
-    return found
+        if name in parsed:
+            raise ValueError(f"duplicate key {name[:100]!r}")
+        parsed[name] = value
+    return parsed
 
 
 def _number(text: str) -> float:
-    found = float(text)
-    if not isfinite(found):  # as of 1e999 and NaN
-        raise ValueError(f"{text[:20]} is no number that can be meant")
-    return found
+    parsed = float(text)
+    if not isfinite(parsed):  # such as 1e999 and NaN
+        raise ValueError(f"{text[:20]} is not a finite number")
+    return parsed
 
 
 def _whole(text: str) -> int:
@@ -57,5 +59,5 @@ _HOOKS: dict[str, Any] = {
 }
 
 
-def _no_json(why: str) -> Problem:
-    return Problem(400, f"the body is no JSON: {why}", "send an object")
+def _no_json(reason: str) -> Problem:
+    return Problem(400, f"the body is not valid JSON: {reason}", "send an object")

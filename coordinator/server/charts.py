@@ -1,4 +1,4 @@
-"""Small charts of the last hour, drawn here as SVG paths: no script, no library."""
+"""Charts of the last hour, rendered as SVG paths without scripts or libraries."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from syncpoint.coordinator.server.history import SPAN_MS, SPANS, Span
 
 WIDTH, HEIGHT = 600, 120
 RANGES = (20, 60, SPANS)
-"""How many spans are drawn: as few as there are, so that a young daemon shows more than a line."""
+"""Possible chart widths in buckets. The smallest that fits is used, so short series are legible."""
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One series: its name, which is its class in the style sheet as well, and its path."""
+    """One series of a chart. `name` is also its CSS class."""
 
     name: str
     path: str
@@ -23,9 +23,9 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class Chart(msgspec.Struct, frozen=True):
-    """`top` is the value at the upper edge, `step` the width of a span.
+    """A chart. `top` is the value at the upper edge and `step` the width of one bucket.
 
-    `hints` are told when somebody points at a span, each with where that begins.
+    `hints` are the buckets' tooltips, each with its x coordinate.
     """
 
     title: str
@@ -36,33 +36,38 @@ class Chart(msgspec.Struct, frozen=True):
     is_empty: bool
 
 
-def charts(spans: Sequence[Span]) -> list[Chart]:
-    """What ended, how long it took, and how much was in doubt."""
-    return [_outcomes(spans), _latency(spans), _doubt(spans)]
+def charts(buckets: Sequence[Span]) -> list[Chart]:
+    """Build the throughput, latency and in-doubt charts."""
+    return [_outcomes(buckets), _latency(buckets), _doubt(buckets)]
 
 
-def _outcomes(spans: Sequence[Span]) -> Chart:
+def _outcomes(buckets: Sequence[Span]) -> Chart:
     top = _round_up(
-        max((each.committed + each.aborted + each.unknown for each in spans), default=0)
+        max((bucket.committed + bucket.aborted + bucket.unknown for bucket in buckets), default=0)
     )
-    others = [each.aborted + each.unknown for each in spans]
-    all_of_them = [each.committed + each.aborted + each.unknown for each in spans]
+    not_committed = [bucket.aborted + bucket.unknown for bucket in buckets]
+    totals = [bucket.committed + bucket.aborted + bucket.unknown for bucket in buckets]
     return Chart(
-        "Transactions each half minute",
+        "Throughput (transactions per 30 s)",
         [
-            Line("committed", _bars(all_of_them, top), f"{sum(x.committed for x in spans):,}"),
-            Line("aborted", _bars(others, top), f"{sum(others):,}"),
+            Line("committed", _bars(totals, top), f"{sum(x.committed for x in buckets):,}"),
+            Line("aborted", _bars(not_committed, top), f"{sum(not_committed):,}"),
         ],
         f"{top:,.0f}",
-        _step(spans),
-        _hints(spans, lambda each: f"{each.committed:,} committed, {each.aborted:,} aborted"),
-        not any(all_of_them),
+        _step(buckets),
+        _hints(
+            buckets, lambda bucket: f"{bucket.committed:,} committed, {bucket.aborted:,} aborted"
+        ),
+        not any(totals),
     )
 
 
-def _latency(spans: Sequence[Span]) -> Chart:
-    parts = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
-    series = {name: [each.quantile(part) for each in spans] for name, part in parts.items()}
+def _latency(buckets: Sequence[Span]) -> Chart:
+    quantiles = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
+    series = {
+        name: [bucket.quantile(fraction) for bucket in buckets]
+        for name, fraction in quantiles.items()
+    }
     known = [value for values in series.values() for value in values if value is not None]
     top = _round_up(max(known, default=0.0) * 1000) / 1000
     lines = [
@@ -70,33 +75,37 @@ def _latency(spans: Sequence[Span]) -> Chart:
         for name, values in series.items()
     ]
 
-    def told(each: Span) -> str:
-        return ", ".join(f"{name} {shown_seconds(each.quantile(q))}" for name, q in parts.items())
+    def describe(bucket: Span) -> str:
+        return ", ".join(
+            f"{name} {shown_seconds(bucket.quantile(q))}" for name, q in quantiles.items()
+        )
 
-    hints = _hints(spans, told)
-    title = "Time from begin to end"
-    return Chart(title, lines, shown_seconds(top), _step(spans), hints, not known)
+    hints = _hints(buckets, describe)
+    title = "Latency"
+    return Chart(title, lines, shown_seconds(top), _step(buckets), hints, not known)
 
 
-def _doubt(spans: Sequence[Span]) -> Chart:
-    values = [each.in_doubt for each in spans]
-    recovered = [each.recovered for each in spans]
+def _doubt(buckets: Sequence[Span]) -> Chart:
+    values = [bucket.in_doubt for bucket in buckets]
+    recovered = [bucket.recovered for bucket in buckets]
     top = _round_up(max([*values, *recovered], default=0))
     return Chart(
-        "In doubt, and ended by a sweep",
+        "In doubt and recovered",
         [
             Line("doubt", _bars(values, top), f"{values[-1] if values else 0:,}"),
             Line("recovered", _curve(recovered, top), f"{sum(recovered):,}"),
         ],
         f"{top:,.0f}",
-        _step(spans),
-        _hints(spans, lambda each: f"{each.in_doubt:,} in doubt, {each.recovered:,} recovered"),
+        _step(buckets),
+        _hints(
+            buckets, lambda bucket: f"{bucket.in_doubt:,} in doubt, {bucket.recovered:,} recovered"
+        ),
         not any(values) and not any(recovered),
     )
 
 
 def shown_seconds(seconds: float | None) -> str:
-    """A duration for people, with as many digits as it deserves."""
+    """Format a duration in µs, ms or s."""
     if seconds is None:
         return "-"
     if seconds < 0.001:
@@ -110,56 +119,56 @@ def _last(values: Sequence[float | None]) -> float | None:
     return next((value for value in reversed(values) if value is not None), None)
 
 
-def _round_up(most: float) -> float:
-    """The next of 1, 2, 5, 10, 20 … so that the scale does not change all the time."""
+def _round_up(value: float) -> float:
+    """Round up to 1, 2, 5, 10, 20 …, so that the scale stays stable."""
     top = 1.0
     while True:
         for factor in (1, 2, 5):
-            if most <= top * factor:
+            if value <= top * factor:
                 return top * factor
         top *= 10
 
 
-def minutes(spans: Sequence[Span]) -> int:
-    """How long ago the left edge is."""
-    return round(WIDTH / _step(spans) * SPAN_MS / 60_000)
+def minutes(buckets: Sequence[Span]) -> int:
+    """Return the chart's time range in minutes."""
+    return round(WIDTH / _step(buckets) * SPAN_MS / 60_000)
 
 
-def _step(spans: Sequence[object]) -> float:
-    return WIDTH / next(each for each in RANGES if len(spans) <= each)
+def _step(buckets: Sequence[object]) -> float:
+    return WIDTH / next(size for size in RANGES if len(buckets) <= size)
 
 
-def _place(spans: Sequence[object], number: int) -> float:
-    """Where a span begins: the latest one ends at the right edge."""
-    return WIDTH - (len(spans) - number) * _step(spans)
+def _place(buckets: Sequence[object], index: int) -> float:
+    """Return the x coordinate at which a bucket starts; the last bucket ends at the right edge."""
+    return WIDTH - (len(buckets) - index) * _step(buckets)
 
 
 def _bars(values: Sequence[float], top: float) -> str:
     width = _step(values) * 0.8
     return "".join(
-        f"M{_place(values, number):.1f} {HEIGHT}v{-value / top * HEIGHT:.1f}h{width:.1f}V{HEIGHT}z"
-        for number, value in enumerate(values)
+        f"M{_place(values, index):.1f} {HEIGHT}v{-value / top * HEIGHT:.1f}h{width:.1f}V{HEIGHT}z"
+        for index, value in enumerate(values)
         if value
     )
 
 
 def _curve(values: Sequence[float | None], top: float) -> str:
     path, pen_is_up = [], True
-    for number, value in enumerate(values):
+    for index, value in enumerate(values):
         if value is None:
             pen_is_up = True
             continue
-        x, y = _place(values, number), HEIGHT - value / top * HEIGHT
+        x, y = _place(values, index), HEIGHT - value / top * HEIGHT
         path.append(f"{'M' if pen_is_up else 'L'}{x:.1f} {y:.1f}")
         path.append(f"h{_step(values):.1f}")
         pen_is_up = False
     return "".join(path)
 
 
-def _hints(spans: Sequence[Span], told: Callable[[Span], str]) -> list[tuple[float, str]]:
+def _hints(buckets: Sequence[Span], describe: Callable[[Span], str]) -> list[tuple[float, str]]:
     return [
-        (_place(spans, number), f"{_clock(each.at_ms)} UTC: {told(each)}")
-        for number, each in enumerate(spans)
+        (_place(buckets, index), f"{_clock(bucket.at_ms)} UTC: {describe(bucket)}")
+        for index, bucket in enumerate(buckets)
     ]
 
 

@@ -1,8 +1,8 @@
-"""What this daemon has noticed of transactions, for the timeline of each.
+"""In-memory event timelines of the transactions that this daemon has observed.
 
-The log keeps no times, and others' attempts are known to them alone. So what changed from one look
-to the next is noted here, and what the daemon itself logs of a transaction. It is forgotten with
-the daemon; nothing is decided by it.
+The decision log stores no timestamps, and other members' attempts are not visible here. A timeline
+therefore consists of changes between polls and the daemon's own log records. It is lost on restart
+and never affects a decision.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from syncpoint.coordinator.runtime.logs import message_of
 
 TRANSACTIONS_MOST = 2_000
 MOMENTS_MOST = 60
-"""Of one transaction; the first ones stay, since they tell how it began."""
+"""Limit per transaction. The earliest events are kept because they show how it started."""
 
 _LOGGED = frozenset({"recovered", "complaint", "heuristic", "retry", "broken", "left"})
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """Something that happened; `by` is a participant, a person, or nobody in particular."""
+    """An event in a transaction's timeline; `by` is a participant, an operator, or empty."""
 
     at_ms: int
     text: str
@@ -34,61 +34,65 @@ class Moment(msgspec.Struct, frozen=True):
 
 
 class Chronicle(logging.Handler):
-    """A handler of the loggers `syncpoint`, too; the oldest transactions make room for new ones."""
+    """Collects timelines, also as a handler on the `syncpoint` logger; evicts the oldest first."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
         self._moments: OrderedDict[str, list[Moment]] = OrderedDict()
 
     def of(self, transaction: TransactionId) -> list[Moment]:
-        """What was noted of it, in order."""
+        """Return a transaction's events in order."""
         return list(self._moments.get(transaction, ()))
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Note what the daemon says of a transaction."""
+        """Record a log message that concerns a transaction."""
         transaction = getattr(record, "transaction", None)
         if transaction is None or getattr(record, "what", None) not in _LOGGED:
             return
         text = message_of(record).removeprefix(f"transaction {transaction}: ")
         by = getattr(record, "participant", "")
-        text = text.removeprefix(f"{by} ")  # its name is shown before the text
+        text = text.removeprefix(f"{by} ")  # the name is displayed separately
         grave = record.levelno >= logging.WARNING
         self._note(transaction, Moment(int(record.created * 1000), text, by, grave))
 
-    def compare(self, former: View | None, view: View, at_ms: int) -> None:
-        """Note how a transaction has changed since it was last looked at."""
-        for text, by in _changes(former, view):
+    def compare(self, previous: View | None, view: View, at_ms: int) -> None:
+        """Record how a transaction has changed since the previous poll."""
+        for text, by in _changes(previous, view):
             self._note(view.transaction, Moment(at_ms, text, by, view.state is State.NEEDS_PERSON))
 
     def ended(self, transaction: TransactionId, at_ms: int, outcome: Outcome | None) -> None:
-        """It is not in flight and not in doubt any more."""
+        """Record that a transaction is no longer in flight or in doubt."""
         if transaction in self._moments:
-            told = "every branch has ended" + (f": {outcome}" if outcome else "")
-            self._note(transaction, Moment(at_ms, told))
+            text = "every branch has ended" + (f": {outcome}" if outcome else "")
+            self._note(transaction, Moment(at_ms, text))
 
-    def _note(self, transaction: str, moment: Moment) -> None:
-        moments = self._moments.setdefault(transaction, [])
-        if moments and (moments[-1].text, moments[-1].by) == (moment.text, moment.by):
+    def _note(self, transaction: str, event: Moment) -> None:
+        events = self._moments.setdefault(transaction, [])
+        if events and (events[-1].text, events[-1].by) == (event.text, event.by):
             return
-        if len(moments) >= MOMENTS_MOST:
-            del moments[MOMENTS_MOST // 2]
-        moments.append(moment)
+        if len(events) >= MOMENTS_MOST:
+            del events[MOMENTS_MOST // 2]
+        events.append(event)
         if len(self._moments) > TRANSACTIONS_MOST:
             self._moments.popitem(last=False)
 
 
-def _changes(former: View | None, view: View) -> Iterator[tuple[str, str]]:
-    before = {} if former is None else {_key(each): each.state for each in former.branches}
+def _changes(previous: View | None, view: View) -> Iterator[tuple[str, str]]:
+    before = (
+        {}
+        if previous is None
+        else {_key(old_branch): old_branch.state for old_branch in previous.branches}
+    )
     for branch in view.branches:
-        was = before.get(_key(branch))
-        if was != branch.state:
+        old_state = before.get(_key(branch))
+        if old_state != branch.state:
             yield (
-                f"{branch.state}" if was is None else f"{was}, now {branch.state}",
+                f"{branch.state}" if old_state is None else f"{old_state}, now {branch.state}",
                 branch.participant,
             )
-    if former is not None and former.phase != view.phase:
-        yield f"{former.phase}, now {view.phase}", ""
-    if former is not None and former.owner_alive and not view.owner_alive:
+    if previous is not None and previous.phase != view.phase:
+        yield f"{previous.phase}, now {view.phase}", ""
+    if previous is not None and previous.owner_alive and not view.owner_alive:
         yield f"its owner {view.owner} is dead", ""
 
 
@@ -96,6 +100,8 @@ def _key(branch: BranchView) -> tuple[str, str]:
     return branch.participant, branch.branch
 
 
-def merged(*stories: Iterable[Moment]) -> list[Moment]:
-    """All of them as one, in the order of their times."""
-    return sorted((each for story in stories for each in story), key=lambda each: each.at_ms)
+def merged(*timelines: Iterable[Moment]) -> list[Moment]:
+    """Merge timelines in chronological order."""
+    return sorted(
+        (event for timeline in timelines for event in timeline), key=lambda event: event.at_ms
+    )

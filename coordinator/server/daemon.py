@@ -1,6 +1,6 @@
-"""The life of a daemon: it answers at once, opens its coordinator when it can, ends by a signal.
+"""Daemon lifecycle: serve HTTP immediately, open the coordinator when possible, stop on a signal.
 
-The first SIGTERM or SIGINT ends it in an orderly way, the second at once.
+The first SIGTERM or SIGINT starts a graceful shutdown; the second terminates the process.
 """
 
 from __future__ import annotations
@@ -33,43 +33,45 @@ logger = logging.getLogger("syncpoint.server")
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 PAUSE_SECONDS = 1.0
 REQUEST_SECONDS_MAX = 2
-"""So long a request that is being answered may take at the end."""
+"""Time allowed for in-progress requests to finish at shutdown."""
 
 
 async def run(
     coordinator: Coordinator,
     listener: socket.socket,
-    entrance: Entrance,
+    authenticator: Entrance,
     *,
     tls: ssl.SSLContext | None = None,
     watcher: Principal | None = None,
     lra: Interface | None = None,
 ) -> None:
-    """Sweep for a coordinator and answer on the socket until a signal.
+    """Run recovery for `coordinator` and serve HTTP on `listener` until a signal arrives.
 
-    `lra` is the interface for long running actions, and `watcher` is who sits at the terminal on
-    which this runs: he gets a link that lets him in.
+    Waits for an unreachable log or participant. At shutdown, transactions in progress get
+    `drain_timeout` to finish, and the rest are left to other members.
 
-    A log that is away is waited for, and so are participants; raises `ConfigurationError` for what
-    waiting does not mend. At the end what is being driven has `drain_timeout` to end, and the rest
-    is left to others.
+    `lra` is the LRA coordinator API, if enabled. `terminal_user` is the user at the daemon's
+    terminal, who is shown a one-time login link.
+
+    Raises:
+        ConfigurationError: Startup failed for a reason that waiting cannot fix.
     """
     health = Health(coordinator)
-    desk = Desk(coordinator, health, entrance.folder.audit)
-    server = Server(make_app(desk, entrance, lra), tls)
+    context = Desk(coordinator, health, authenticator.folder.audit)
+    server = Server(make_app(context, authenticator, lra), tls)
     serving = asyncio.create_task(server.serve(sockets=[listener]))
-    watching = asyncio.create_task(desk.watcher.run())
+    polling = asyncio.create_task(context.watcher.run())
     host, port = listener.getsockname()[:2]
     url = f"http{'s' if tls else ''}://{f'[{host}]' if ':' in host else host}:{port}"
-    log_event(logger, logging.INFO, "listening", "answers on %s", url, url=url)
-    if watcher is not None and entrance.loopback:
-        # To the terminal alone: a log may be read by others, and for long.
-        link = f"{url}{entrance.link_once(watcher)}"
+    log_event(logger, logging.INFO, "listening", "listening on %s", url, url=url)
+    if watcher is not None and authenticator.loopback:
+        # Print to the terminal only: logs are retained and may be read by others.
+        link = f"{url}{authenticator.link_once(watcher)}"
         print(f"To log in, open {link} (it works once, for ten minutes)", file=sys.stderr)
-    elif not entrance.folder.tokens.all():
+    elif not authenticator.folder.tokens.all():
         message = (
-            "there is no token to log in with yet: `syncpoint token create NAME --role operator` "
-            "makes one"
+            "no login token exists yet: create one with `syncpoint token create NAME --role "
+            "operator`"
         )
         log_event(logger, logging.INFO, "no-tokens", message)
     task, stopping = asyncio.current_task(), False
@@ -91,12 +93,12 @@ async def run(
                 raise
         finally:
             health.obstacle = "it is stopping"
-            watching.cancel()
-            await asyncio.wait({watching})
+            polling.cancel()
+            await asyncio.wait({polling})
             if lra is not None:
                 await lra.stop()
             await coordinator.close()
-            await desk.watcher.close()
+            await context.watcher.close()
             server.should_exit = True
             await serving
             log_event(logger, logging.INFO, "stopped", "has stopped")
@@ -108,43 +110,43 @@ async def _open(coordinator: Coordinator, health: Health) -> None:
             await coordinator.open(tolerate_unreachable=True)
         except LogUnavailable as error:
             if health.obstacle != str(error):
-                health.obstacle = why = str(error)
-                message = "waits for the decision log: %s"
-                log_event(logger, logging.WARNING, "waiting", message, why, reason=why)
+                health.obstacle = reason = str(error)
+                message = "waiting for the decision log: %s"
+                log_event(logger, logging.WARNING, "waiting", message, reason, reason=reason)
             await asyncio.sleep(PAUSE_SECONDS)
         else:
             health.obstacle = ""
-            # Who has sagas runs them here too.
+            # A coordinator that has sagas also runs them in this process.
             coordinator.engine().is_daemon = not coordinator.companions
             return
 
 
 @contextmanager
 def _on_a_signal(stop: Callable[[], None]) -> Iterator[None]:
-    """In the block, the first signal calls `stop`; the second ends the process at once."""
+    """Call `stop` on the first signal, and let the second terminate the process."""
     loop = asyncio.get_running_loop()
-    former = {number: signal.getsignal(number) for number in SIGNALS}
+    previous_handlers = {number: signal.getsignal(number) for number in SIGNALS}
 
-    def told(number: signal.Signals) -> None:
-        for each in SIGNALS:
-            loop.remove_signal_handler(each)
-            signal.signal(each, signal.SIG_DFL)
-        message = "stops, since it got %s; another signal ends it at once"
+    def on_signal(number: signal.Signals) -> None:
+        for handled in SIGNALS:
+            loop.remove_signal_handler(handled)
+            signal.signal(handled, signal.SIG_DFL)
+        message = "received %s, shutting down; a second signal exits immediately"
         log_event(logger, logging.INFO, "stopping", message, number.name, signal=number.name)
         stop()
 
     for number in SIGNALS:
-        loop.add_signal_handler(number, told, number)
+        loop.add_signal_handler(number, on_signal, number)
     try:
         yield
     finally:
         for number in SIGNALS:
             loop.remove_signal_handler(number)
-            signal.signal(number, former[number])
+            signal.signal(number, previous_handlers[number])
 
 
 class Server(uvicorn.Server):
-    """Leaves signals, and how things are logged, to us."""
+    """A uvicorn server that leaves signal handling and logging configuration to the daemon."""
 
     def __init__(self, app: object, tls: ssl.SSLContext | None) -> None:
         config = uvicorn.Config(

@@ -1,4 +1,4 @@
-"""How the daemon is: what hinders it, and who is away."""
+"""The daemon's readiness check."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from syncpoint.coordinator.errors import LogUnavailable, one_line
 
 LOG_SECONDS_MAX = 2.0
 ROUND_SECONDS_MAX = 30.0
-"""So long after the last round, beside the pause between two, something is wrong with the sweep."""
+"""How far a sweep round may be overdue, beyond the sweep interval, before readiness fails."""
 
 
 class Readiness(msgspec.Struct):
-    """Ready while there are no `problems`.
+    """Response of `/readyz`. The daemon is ready if there are no `problems`.
 
-    Participants that are `away`, by name with the reason, are none: the others are recovered.
+    `away` maps unreachable participants to the reason. They do not affect readiness, because
+    recovery continues for the others.
     """
 
     ready: bool
@@ -26,7 +27,7 @@ class Readiness(msgspec.Struct):
 
 
 class Health:
-    """Of one daemon; `obstacle` is why its coordinator does not work just now, or empty."""
+    """Checks a daemon's readiness. `obstacle` is why its coordinator is not running, or empty."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self.obstacle = "it is starting"
@@ -34,7 +35,7 @@ class Health:
         self._looking: asyncio.Task[Readiness] | None = None
 
     async def look(self) -> Readiness:
-        """Ask the log, and look when the sweep came to its last end; once for all that ask now."""
+        """Probe the log and check the age of the last sweep. Concurrent callers share one check."""
         if self._looking is None or self._looking.done():
             self._looking = asyncio.create_task(self._look())
         return await asyncio.shield(self._looking)
@@ -42,26 +43,28 @@ class Health:
     async def _look(self) -> Readiness:
         if self.obstacle:
             return Readiness(False, [self.obstacle], {})
-        seen = self._coordinator.latest_round
-        away = dict(self._coordinator.unreachable if seen is None else seen.unreachable)
+        latest_round = self._coordinator.latest_round
+        unreachable = dict(
+            self._coordinator.unreachable if latest_round is None else latest_round.unreachable
+        )
         problems = [problem for problem in (await self._log(), self._sweep()) if problem]
-        return Readiness(not problems, problems, away)
+        return Readiness(not problems, problems, unreachable)
 
     async def _log(self) -> str:
         try:
             async with asyncio.timeout(LOG_SECONDS_MAX):
                 await self._coordinator.engine().log.resources()
         except TimeoutError:
-            return f"the decision log did not answer within {LOG_SECONDS_MAX:g} s"
+            return f"the decision log did not respond within {LOG_SECONDS_MAX:g} s"
         except LogUnavailable as error:
             return one_line(error)
         return ""
 
     def _sweep(self) -> str:
-        seen = self._coordinator.latest_round
-        if seen is None:
-            return "no round of the sweep has come to its end yet"
-        ago = self._coordinator.measures.clock() - seen.ended
-        if ago < ROUND_SECONDS_MAX + self._coordinator.settings.sweep_interval:
+        latest_round = self._coordinator.latest_round
+        if latest_round is None:
+            return "no sweep round has completed yet"
+        elapsed = self._coordinator.measures.clock() - latest_round.ended
+        if elapsed < ROUND_SECONDS_MAX + self._coordinator.settings.sweep_interval:
             return ""
-        return f"the last round of the sweep came to its end {ago:.0f} s ago"
+        return f"the last sweep round completed {elapsed:.0f} s ago"

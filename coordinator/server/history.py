@@ -1,7 +1,7 @@
-"""The last hour: how many transactions ended how, and how long they took, of the whole cluster.
+"""Cluster-wide transaction counts and latencies for the last hour.
 
-Every member says with its beats what it has counted so far; here the differences are kept, by half
-minutes. Nothing is stored: a daemon that has just started knows only what came since.
+Each member publishes cumulative counters in its heartbeat; this module accumulates the deltas in
+30-second buckets. Nothing is persisted, so the series restarts with the daemon.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ SPANS = 120
 
 
 class Span(msgspec.Struct):
-    """What ended within half a minute; `took` counts by the bounds of
-    `coordinator.engine.measures`.
+    """Transactions that finished within one 30-second interval.
 
-    `in_doubt` is the most that were in doubt at a time.
+    `took` is a latency histogram with the bounds of the coordinator's stats. `in_doubt` is the peak
+    number of in-doubt transactions.
     """
 
     at_ms: int
@@ -35,20 +35,20 @@ class Span(msgspec.Struct):
     in_doubt: int = 0
     took: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
 
-    def quantile(self, part: float) -> float | None:
-        """So many seconds the given part of them took at most, None where there were none."""
-        return quantile(self.took, part)
+    def quantile(self, fraction: float) -> float | None:
+        """Return the latency quantile in seconds, or None if the bucket is empty."""
+        return quantile(self.took, fraction)
 
 
 class History:
-    """An hour of spans, the oldest first."""
+    """One hour of time buckets, oldest first."""
 
     def __init__(self) -> None:
         self.spans: deque[Span] = deque(maxlen=SPANS)
         self._last: dict[MemberId, Tally] = {}
 
     def add(self, members: Mapping[MemberId, Beat], in_doubt: int, now_ms: int) -> None:
-        """Take in what the members say now; one that is new is counted from here on."""
+        """Add the members' counter deltas. A new member is counted from this call on."""
         at_ms = now_ms - now_ms % SPAN_MS
         if self.spans and self.spans[-1].at_ms > at_ms:  # the clock was set back
             self.spans.clear()
@@ -56,31 +56,31 @@ class History:
             first = at_ms - SPAN_MS * (SPANS - 1)
             following = self.spans[-1].at_ms + SPAN_MS if self.spans else at_ms
             self.spans.append(Span(max(following, first)))
-        span = self.spans[-1]
-        span.in_doubt = max(span.in_doubt, in_doubt)
-        for member, beat in members.items():
-            _add(span, self._last.get(member, beat.tally), beat.tally)
-        self._last = {member: beat.tally for member, beat in members.items()}
+        bucket = self.spans[-1]
+        bucket.in_doubt = max(bucket.in_doubt, in_doubt)
+        for member, heartbeat in members.items():
+            _add(bucket, self._last.get(member, heartbeat.tally), heartbeat.tally)
+        self._last = {member: heartbeat.tally for member, heartbeat in members.items()}
 
 
-def _add(span: Span, before: Tally, now: Tally) -> None:
-    span.committed += max(now.committed - before.committed, 0)
-    span.aborted += max(now.aborted - before.aborted, 0)
-    span.unknown += max(now.unknown - before.unknown, 0)
-    span.recovered += max(now.recovered - before.recovered, 0)
-    if len(now.took) == len(before.took) == len(span.took):
-        pairs = zip(span.took, now.took, before.took, strict=True)
-        span.took = [had + max(new - old, 0) for had, new, old in pairs]
+def _add(bucket: Span, before: Tally, now: Tally) -> None:
+    bucket.committed += max(now.committed - before.committed, 0)
+    bucket.aborted += max(now.aborted - before.aborted, 0)
+    bucket.unknown += max(now.unknown - before.unknown, 0)
+    bucket.recovered += max(now.recovered - before.recovered, 0)
+    if len(now.took) == len(before.took) == len(bucket.took):
+        pairs = zip(bucket.took, now.took, before.took, strict=True)
+        bucket.took = [count + max(new - old, 0) for count, new, old in pairs]
 
 
-def quantile(counts: Sequence[int], part: float) -> float | None:
-    """From counts by bounds: evenly spread between two bounds, at most the last of them."""
-    wanted = sum(counts) * part
-    if not wanted:
+def quantile(counts: Sequence[int], fraction: float) -> float | None:
+    """Estimate a quantile from a histogram by linear interpolation, capped at the last bound."""
+    rank = sum(counts) * fraction
+    if not rank:
         return None
     edges = [0.0, *BOUNDS, BOUNDS[-1]]
-    for number, reached in enumerate(accumulate(counts)):
-        if reached >= wanted:
-            low, high = edges[number], edges[number + 1]
-            return high - (high - low) * (reached - wanted) / counts[number]
+    for index, cumulative in enumerate(accumulate(counts)):
+        if cumulative >= rank:
+            low, high = edges[index], edges[index + 1]
+            return high - (high - low) * (cumulative - rank) / counts[index]
     return BOUNDS[-1]

@@ -1,4 +1,4 @@
-"""The routes of the HTTP API and of the dashboard, made from the table of the desk."""
+"""Starlette routes for the HTTP API and the dashboard, built from the endpoint table."""
 
 from __future__ import annotations
 
@@ -29,50 +29,61 @@ from syncpoint.coordinator.texts import escaped
 T = TypeVar("T")
 API = "/api/v1"
 PULSE_SECONDS = 15.0
-"""So often a stream says that it is still there."""
+"""Interval between keep-alive comments on an idle event stream."""
 
 
-def interface_routes(desk: Desk) -> list[BaseRoute]:
-    """The API, its document, the events, and the pages."""
-    pages = Pages(desk)
-    api = [route(f"{API}{each.path}", _answer(desk, each), role=each.role) for each in READS]
-    acts = [
-        route(f"{API}{each.path}", _do(desk, each), role=each.role, methods=["POST"])
-        for each in ACTS
+def interface_routes(context: Desk) -> list[BaseRoute]:
+    """Return the routes for the API, its OpenAPI document, the event stream and the dashboard."""
+    dashboard = Pages(context)
+    query_routes = [
+        route(f"{API}{endpoint.path}", _answer(context, endpoint), role=endpoint.role)
+        for endpoint in READS
     ]
-    shown = [route(_page_of(each), _show(desk, pages, each), role=each.role) for each in READS]
-    forms = [
-        route(each.path, _submit(desk, pages, each), role=each.role, methods=["POST"])
-        for each in ACTS
+    action_routes = [
+        route(f"{API}{endpoint.path}", _do(context, endpoint), role=endpoint.role, methods=["POST"])
+        for endpoint in ACTS
+    ]
+    page_routes = [
+        route(_page_of(endpoint), _show(context, dashboard, endpoint), role=endpoint.role)
+        for endpoint in READS
+    ]
+    form_routes = [
+        route(
+            endpoint.path,
+            _submit(context, dashboard, endpoint),
+            role=endpoint.role,
+            methods=["POST"],
+        )
+        for endpoint in ACTS
     ]
     return [
         route(f"{API}/openapi.json", _describe, role=Role.READER),
-        route(f"{API}/events", _stream(desk), role=Role.READER),
-        route("/events", _stream(desk), role=Role.READER),  # a page's cookie does not count above
-        *acts,
-        *api,
+        route(f"{API}/events", _stream(context), role=Role.READER),
+        route("/events", _stream(context), role=Role.READER),  # the API path ignores cookies
+        *action_routes,
+        *query_routes,
         route("/find", _find, role=Role.READER),
         route("/favicon.ico", _icon, role=None),
-        pages.files(),
-        *forms,
-        *shown,
+        dashboard.files(),
+        *form_routes,
+        *page_routes,
     ]
 
 
-def _page_of(read: Read) -> str:
-    return "/" if read.name == "overview" else read.path
+def _page_of(query_endpoint: Read) -> str:
+    return "/" if query_endpoint.name == "overview" else query_endpoint.path
 
 
 def _asked(raw: object, kind: type[Any]) -> Any:
-    """The typed question; a `Problem` that names the field for what is none."""
+    """Convert raw input to a request struct; raise a `Problem` that names the invalid field."""
     try:
         return msgspec.convert(raw, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise Problem(400, one_line(error), "look into /api/v1/openapi.json") from error
+        raise Problem(400, one_line(error), "see /api/v1/openapi.json") from error
 
 
 def _query(request: Request) -> dict[str, str]:
-    """What the address asks for; a field that was left empty is not there."""
+    """Return the query parameters, omitting empty ones."""
     return {name: value for name, value in request.query_params.items() if value != ""}
 
 
@@ -81,55 +92,59 @@ def _target(request: Request) -> str:
 
 
 def _json(value: object) -> Response:
-    text = escaped(msgspec.json.encode(value).decode())  # people ask from terminals too
+    text = escaped(msgspec.json.encode(value).decode())  # the output may be printed on a terminal
     return Response(text, media_type="application/json")
 
 
-async def _answered(desk: Desk, answer: Awaitable[T]) -> T:
-    """A `Problem` where the daemon cannot work just now, or somebody does not answer."""
+async def _answered(context: Desk, awaitable: Awaitable[T]) -> T:
+    """Await a handler, mapping an unavailable coordinator, log or participant to HTTP 503."""
     try:
-        return await answer
+        return await awaitable
     except TransactionError as error:
-        why = desk.health.obstacle or one_line(error)
-        raise Problem(503, why, "try again once that is mended") from error
+        reason = context.health.obstacle or one_line(error)
+        raise Problem(503, reason, "try again once that is fixed") from error
 
 
-async def _find_out(desk: Desk, read: Read, request: Request) -> tuple[object, object]:
-    """The answer, as far as who asks may see it, and the question."""
-    asked = _asked(_query(request), read.asks)
-    await desk.watcher.watch()
-    found = await _answered(desk, read.read(desk, _target(request), asked))
-    return found if principal_of(request).may(Role.OPERATOR) else redacted(found), asked
+async def _find_out(context: Desk, query_endpoint: Read, request: Request) -> tuple[object, object]:
+    """Run a query and return its result, redacted for the caller's role, and its parameters."""
+    params = _asked(_query(request), query_endpoint.asks)
+    await context.watcher.watch()
+    result = await _answered(context, query_endpoint.read(context, _target(request), params))
+    return result if principal_of(request).may(Role.OPERATOR) else redacted(result), params
 
 
-def _answer(desk: Desk, read: Read) -> Callable[[Request], Any]:
+def _answer(context: Desk, query_endpoint: Read) -> Callable[[Request], Any]:
     async def endpoint(request: Request) -> Response:
-        return _json((await _find_out(desk, read, request))[0])
+        return _json((await _find_out(context, query_endpoint, request))[0])
 
     return endpoint
 
 
-def _show(desk: Desk, pages: Pages, read: Read) -> Callable[[Request], Any]:
+def _show(context: Desk, dashboard: Pages, query_endpoint: Read) -> Callable[[Request], Any]:
     async def endpoint(request: Request) -> Response:
-        found, asked = await _find_out(desk, read, request)
-        return pages.show(request, read.name, found, asked)
+        result, params = await _find_out(context, query_endpoint, request)
+        return dashboard.show(request, query_endpoint.name, result, params)
 
     return endpoint
 
 
-async def _perform(desk: Desk, act: Act, request: Request, asked: Any) -> Any:
-    """Do it, and write it down before; a dry run changes nothing and is not written."""
+async def _perform(context: Desk, action: Act, request: Request, params: Any) -> Any:
+    """Audit an action and then run it. Dry runs change nothing and are not audited."""
     principal, target = principal_of(request), _target(request)
-    await desk.watcher.watch()
-    if act.answers is Bulk:
-        found = await _answered(desk, act.act(desk, target, asked, principal.name))
-        return await _perform_on_all(desk, act, principal, asked, found)
-    if asked.dry_run:
-        return await _answered(desk, act.act(desk, target, asked, principal.name))
-    about = " ".join(filter(None, (target, asked.about)))
-    async with desk.audit.action(principal, act.name, about, asked.reason) as outcome:
+    await context.watcher.watch()
+    if action.answers is Bulk:
+        items = await _answered(context, action.act(context, target, params, principal.name))
+        return await _perform_on_all(context, action, principal, params, items)
+    if params.dry_run:
+        return await _answered(context, action.act(context, target, params, principal.name))
+    audit_subject = " ".join(filter(None, (target, params.about)))
+    async with context.audit.action(
+        principal, action.name, audit_subject, params.reason
+    ) as outcome:
         try:
-            done: Done = await _answered(desk, act.act(desk, target, asked, principal.name))
+            done: Done = await _answered(
+                context, action.act(context, target, params, principal.name)
+            )
         except Problem as problem:
             outcome.text = f"refused: {problem.detail}"
             raise
@@ -138,39 +153,39 @@ async def _perform(desk: Desk, act: Act, request: Request, asked: Any) -> Any:
 
 
 async def _perform_on_all(
-    desk: Desk, act: Act, principal: Principal, asked: Any, found: Sequence[One]
+    context: Desk, action: Act, principal: Principal, params: Any, items: Sequence[One]
 ) -> Bulk:
-    """As `_perform`, and each is named."""
-    version = version_of(found, version=asked.version, dry_run=asked.dry_run)
-    if asked.dry_run:
-        return (await _answered(desk, do_to_all(found, version=version, dry_run=True)))[0]
-    targets = [each.target for each in found]
-    about = principal, act.name, asked.about, asked.reason, targets
-    async with desk.audit.action(*about) as outcome:
-        doing = do_to_all(found, version=version, dry_run=False)
-        done, outcome.targets = await _answered(desk, doing)
+    """Like `_run_action`, but for a bulk action; the audit entry lists every target."""
+    version = version_of(items, version=params.version, dry_run=params.dry_run)
+    if params.dry_run:
+        return (await _answered(context, do_to_all(items, version=version, dry_run=True)))[0]
+    targets = [item.target for item in items]
+    audit_subject = principal, action.name, params.about, params.reason, targets
+    async with context.audit.action(*audit_subject) as outcome:
+        pending = do_to_all(items, version=version, dry_run=False)
+        done, outcome.targets = await _answered(context, pending)
         outcome.text = done.told
         return done
 
 
-def _do(desk: Desk, act: Act) -> Callable[[Request], Any]:
+def _do(context: Desk, action: Act) -> Callable[[Request], Any]:
     async def endpoint(request: Request) -> Response:
-        asked = _asked(read_json(await request.body()), act.asks)
-        return _json(await _perform(desk, act, request, asked))
+        params = _asked(read_json(await request.body()), action.asks)
+        return _json(await _perform(context, action, request, params))
 
     return endpoint
 
 
-def _submit(desk: Desk, pages: Pages, act: Act) -> Callable[[Request], Any]:
-    """A form: the first time it shows what would happen, the second time it is done."""
+def _submit(context: Desk, dashboard: Pages, action: Act) -> Callable[[Request], Any]:
+    """Return a form handler: the first submission previews the action, the second runs it."""
 
     async def endpoint(request: Request) -> Response:
         filled = {name: value for name, value in (await form_of(request)).items() if value != ""}
         form = _query(request) | filled
         form.pop("csrf", None)
-        asked = _asked({"reason": "", "dry_run": "true", **form}, act.asks)
-        done = await _perform(desk, act, request, asked)
-        return pages.acted(request, act, done, form)
+        params = _asked({"reason": "", "dry_run": "true", **form}, action.asks)
+        done = await _perform(context, action, request, params)
+        return dashboard.acted(request, action, done, form)
 
     return endpoint
 
@@ -181,23 +196,23 @@ async def _describe(request: Request) -> Response:
 
 
 async def _icon(request: Request) -> Response:
-    """Where browsers look for it on pages that do not name it."""
+    """Serve the icon at the path that browsers try when a page does not link one."""
     return FileResponse(STATIC / "icon.svg")
 
 
 async def _find(request: Request) -> Response:
-    """From the field for an id to its page."""
-    wanted = request.query_params.get("id", "").strip()
-    return RedirectResponse(f"{root_of(request)}/transactions/{quote(wanted, safe='')}", 303)
+    """Redirect from the search box to the transaction's page."""
+    transaction = request.query_params.get("id", "").strip()
+    return RedirectResponse(f"{root_of(request)}/transactions/{quote(transaction, safe='')}", 303)
 
 
-def _stream(desk: Desk) -> Callable[[Request], Any]:
+def _stream(context: Desk) -> Callable[[Request], Any]:
     async def events() -> AsyncIterator[bytes]:
-        async for sight in desk.watcher.news(PULSE_SECONDS):
-            yield b": still here\n\n" if sight is None else sight.event
+        async for poll in context.watcher.news(PULSE_SECONDS):
+            yield b": still here\n\n" if poll is None else poll.event
 
     async def endpoint(request: Request) -> Response:
-        # Otherwise nginx collects some kilobytes before it passes them on.
+        # Stop nginx from buffering events.
         headers = {"X-Accel-Buffering": "no"}
         return StreamingResponse(events(), media_type="text/event-stream", headers=headers)
 

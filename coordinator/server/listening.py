@@ -1,4 +1,4 @@
-"""The port on which the daemon answers: by TLS where other machines can reach it."""
+"""The daemon's listening socket. TLS is required if other machines can reach it."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ BACKLOG = 128
 
 
 def tls(certificate: str, key: str) -> ssl.SSLContext | None:
-    """What browsers are shown: a certificate with its chain, and its key; None if none is named.
+    """Create a server TLS context from a certificate chain and key; None if neither is set.
 
-    Raises `ConfigurationError` saying which file is wrong.
+    Raises:
+        ConfigurationError: A file is missing, unreadable or invalid.
     """
     if not certificate and not key:
         return None
     if not certificate or not key:
-        there, missing = ("certificate", "key") if certificate else ("key", "certificate")
-        raise ConfigurationError(f"there is a {there} and no {missing}: TLS needs both")
+        given, missing = ("certificate", "key") if certificate else ("key", "certificate")
+        raise ConfigurationError(f"there is a {given} and no {missing}: TLS needs both")
     for name, path in (("certificate", certificate), ("key", key)):
         try:
             Path(path).open("rb").close()
@@ -46,23 +47,25 @@ def _no_password() -> str:
 
 
 def listen(host: str, port: int, *, secure: bool = False) -> socket.socket:
-    """A socket that listens there; port 0 takes one that is free. `secure` tells that it has TLS.
+    """Open a listening socket; port 0 selects a free port. `secure` means that TLS is in use.
 
-    Raises `ConfigurationError` saying what is wrong with the address, and what to do. Whoever sees
-    a token on its way can use it: so without TLS only this machine may reach the port.
+    Without TLS only loopback addresses are allowed, because an intercepted token can be reused.
+
+    Raises:
+        ConfigurationError: The address is invalid, unsafe or cannot be bound.
     """
     if not 0 <= port <= 65535:
         raise ConfigurationError(f"port {port} does not exist: give one from 0 to 65535")
     try:
-        found = socket.getaddrinfo(
+        addresses = socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, UnicodeError) as error:
         raise ConfigurationError(
             f"host {host!r} cannot be resolved ({error}): give 127.0.0.1"
         ) from error
-    family, _, _, _, address = found[0]
-    if not secure and not all(ip_address(str(each[4][0])).is_loopback for each in found):
+    family, _, _, _, address = addresses[0]
+    if not secure and not all(ip_address(str(info[4][0])).is_loopback for info in addresses):
         raise ConfigurationError(
             f"host {host or '(empty)'} can be reached by other machines, and without TLS they "
             "would see each other's tokens: name `certificate` and `key` in the table [serve], or "
@@ -75,7 +78,7 @@ def listen(host: str, port: int, *, secure: bool = False) -> socket.socket:
 
 
 def is_loopback(listener: socket.socket) -> bool:
-    """Whether only this machine can reach it."""
+    """Return whether the socket is bound to a loopback address."""
     return ip_address(str(listener.getsockname()[0])).is_loopback
 
 

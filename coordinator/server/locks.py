@@ -1,4 +1,4 @@
-"""Locks on the dashboard, and what a person may do about one."""
+"""Queries and actions for distributed locks."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from syncpoint.coordinator.server.problems import Problem, changed
 
 
 async def list_locks(coordinator: Coordinator) -> Locks:
-    """All that are held now."""
+    """Return all locks that are currently held."""
     engine = coordinator.engine()
     return Locks(await held_locks(engine.log, engine.members))
 
 
 async def show_lock(coordinator: Coordinator, name: str) -> OneLock:
-    """One of them."""
-    explains = "the next one gets it, and transactions of its holder under it abort"
-    return OneLock(await _found(coordinator, name), [Option("free", "Free it", explains)])
+    """Return one held lock and the actions available for it."""
+    explanation = "the next waiter acquires it, and the holder's transactions under this lock abort"
+    return OneLock(await _found(coordinator, name), [Option("free", "Release", explanation)])
 
 
-async def free_lock(coordinator: Coordinator, name: str, ask: Ask) -> Done:
-    """Take it from its holder."""
-    checked_reason(ask.reason)
+async def free_lock(coordinator: Coordinator, name: str, request: Ask) -> Done:
+    """Forcibly release a lock."""
+    checked_reason(request.reason)
     view = await _found(coordinator, name)
-    if view.version != ask.version:
+    if view.version != request.version:
         raise changed(f"lock {name}", view.version)
-    if ask.dry_run:
+    if request.dry_run:
         return Done(dry_run=True, said=f"lock {name} would be taken from {view.holder}")
     if not await free(coordinator.engine().log, view):
         raise changed(f"lock {name}", (await _found(coordinator, name)).version)
@@ -35,8 +35,8 @@ async def free_lock(coordinator: Coordinator, name: str, ask: Ask) -> Done:
 
 
 async def _found(coordinator: Coordinator, name: str) -> LockView:
-    found = (await list_locks(coordinator)).locks
-    view = next((each for each in found if each.name == name), None)
+    locks = (await list_locks(coordinator)).locks
+    view = next((lock for lock in locks if lock.name == name), None)
     if view is None:
-        raise Problem(404, f"nobody holds lock {name}", "look at the list of locks")
+        raise Problem(404, f"lock {name} is not held", "check the list of locks")
     return view

@@ -1,7 +1,7 @@
-"""The REST interface of the LRA coordinator, below `/lra-coordinator`.
+"""The LRA coordinator's REST API under `/lra-coordinator`.
 
-As clients of MicroProfile LRA know it from Narayana's coordinator: text that is one word, and JSON
-for those that accept nothing else.
+Compatible with Narayana's coordinator, which MicroProfile LRA clients expect: responses are plain
+text, or JSON for clients that accept nothing else.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from syncpoint.participants.lra.tls import create_tls_context
 from syncpoint.participants.lra.wire import ActionStatus, Links, read_links, without_query
 
 VERSION = "1.2"
-"""Of Narayana's interface, for clients that do not say which they speak."""
+"""The Narayana API version assumed for clients that do not send one."""
 VERSION_WITH_202 = (2, 0)
 LIMIT_MS_MOST = 30 * 365 * 86_400_000
 
@@ -46,11 +46,11 @@ _FORWARDED_PROTO = re.compile(r'^[^,]*?\bproto="?(\w+)', re.IGNORECASE)
 
 
 class Interface:
-    """The coordinator of a daemon; `keeper` is None until the decision log is open.
+    """The LRA coordinator endpoints of a daemon. `manager` is None until the log is open.
 
-    `url` is where clients find it, if that is not where they ask. With `is_open` they need no
-    token. `callbacks`, `loopback` and `ca` are the `lra_` settings of `Serve`, and `proxied_hosts`
-    are the names under which a proxy shows the daemon.
+    `url` is the public base URL, if it differs from the request's. With `is_open`, clients need no
+    token. `callbacks`, `loopback` and `ca` are the `lra_` settings of `[serve]`. `proxied_hosts`
+    are the host names under which a proxy exposes the daemon.
     """
 
     def __init__(
@@ -73,36 +73,36 @@ class Interface:
         self._tls = create_tls_context(ca, option="serve.lra_ca")
 
     def start(self, coordinator: Coordinator) -> None:
-        """Answer from now on, and go on with what others left behind."""
+        """Start serving requests and recovering abandoned LRAs."""
         self.keeper = Keeper(coordinator, Caller(self.allowed, self._tls))
         self.keeper.start()
 
     async def stop(self) -> None:
-        """The coordinator is about to close. Harmless when it was never open."""
-        keeper, self.keeper = self.keeper, None
-        if keeper is not None:
-            await keeper.stop()
+        """Stop the manager before the coordinator closes. Does nothing if it was never started."""
+        manager, self.keeper = self.keeper, None
+        if manager is not None:
+            await manager.stop()
 
     def routes(self) -> list[BaseRoute]:
-        """All that the protocol has, those with fixed words first."""
-        one = f"{LRA_PATH}/{{lra:path}}"
-        participant = f"{LRA_PATH}/recovery/{{lra:path}}/{{number:int}}"
+        """Return the protocol's routes, with literal paths before parameterized ones."""
+        action_path = f"{LRA_PATH}/{{lra:path}}"
+        participant_path = f"{LRA_PATH}/recovery/{{lra:path}}/{{number:int}}"
         table: list[tuple[str, str, Callable[..., Awaitable[Response]]]] = [
             ("GET", LRA_PATH, self._list),
             ("GET", f"{LRA_PATH}/", self._list),
             ("POST", f"{LRA_PATH}/start", self._start),
             ("GET", f"{LRA_PATH}/recovery", self._recover),
             ("GET", f"{LRA_PATH}/recovery/failed", self._list_failed),
-            ("GET", participant, self._participant),
-            ("PUT", participant, self._move),
+            ("GET", participant_path, self._participant),
+            ("PUT", participant_path, self._move),
             ("DELETE", f"{LRA_PATH}/recovery/{{lra:path}}", self._acknowledge),
-            ("GET", f"{one}/status", self._status),
-            ("PUT", f"{one}/close", self._close),
-            ("PUT", f"{one}/cancel", self._cancel),
-            ("PUT", f"{one}/remove", self._leave),
-            ("PUT", f"{one}/renew", self._renew),
-            ("GET", one, self._get_action),
-            ("PUT", one, self._put_action),
+            ("GET", f"{action_path}/status", self._status),
+            ("PUT", f"{action_path}/close", self._close),
+            ("PUT", f"{action_path}/cancel", self._cancel),
+            ("PUT", f"{action_path}/remove", self._leave),
+            ("PUT", f"{action_path}/renew", self._renew),
+            ("GET", action_path, self._get_action),
+            ("PUT", action_path, self._put_action),
         ]
         return [
             route(path, self._answer(endpoint), role=self._role(method), methods=[method])
@@ -117,14 +117,14 @@ class Interface:
     def _answer(
         self, endpoint: Callable[[Keeper, Request], Awaitable[Response]]
     ) -> Callable[[Request], Awaitable[Response]]:
-        async def answer(request: Request) -> Response:
+        async def handle(request: Request) -> Response:
             if self.keeper is None:
-                response = Response("the daemon waits for its decision log: try again", 503)
+                response = Response("the daemon is waiting for its decision log: try again", 503)
             else:
                 try:
                     response = await endpoint(self.keeper, request)
-                except Refused as refused:
-                    response = Response(str(refused), refused.status)
+                except Refused as rejection:
+                    response = Response(str(rejection), rejection.status)
                 except ValueError as error:
                     response = Response(one_line(error), 400)
                 except TransactionError as error:
@@ -133,150 +133,154 @@ class Interface:
             response.headers[wire.API_VERSION] = _version(request)
             return response
 
-        return answer
+        return handle
 
-    # One action.
+    # Endpoints for one LRA.
 
-    async def _start(self, keeper: Keeper, request: Request) -> Response:
+    async def _start(self, manager: Keeper, request: Request) -> Response:
         query = request.query_params
-        lra = await keeper.begin(
+        lra = await manager.begin(
             self._base(request), query.get("ClientID", ""), query.get("ParentLRA", ""),
             _limit_ms(request),
         )  # fmt: skip
         headers = {"Location": lra.id, wire.CONTEXT: lra.id}
         return _text(request, "lraId", lra.id, 201, headers)
 
-    async def _status(self, keeper: Keeper, request: Request) -> Response:
-        return _text(request, "status", (await keeper.find(_run(request))).lra.status)
+    async def _status(self, manager: Keeper, request: Request) -> Response:
+        return _text(request, "status", (await manager.find(_run(request))).lra.status)
 
-    async def _get_action(self, keeper: Keeper, request: Request) -> Response:
+    async def _get_action(self, manager: Keeper, request: Request) -> Response:
         if _appended(request, "operation") == "status":
-            return await self._status(keeper, request)
-        return _json(_as_data((await keeper.find(_run(request))).lra))
+            return await self._status(manager, request)
+        return _json(_as_data((await manager.find(_run(request))).lra))
 
-    async def _put_action(self, keeper: Keeper, request: Request) -> Response:
+    async def _put_action(self, manager: Keeper, request: Request) -> Response:
         endpoints = {
             "close": self._close,
             "cancel": self._cancel,
             "remove": self._leave,
             "renew": self._renew,
         }
-        return await endpoints.get(_appended(request, "operation"), self._join)(keeper, request)
+        return await endpoints.get(_appended(request, "operation"), self._join)(manager, request)
 
-    async def _close(self, keeper: Keeper, request: Request) -> Response:
-        return await self._end(keeper, request, Way.CLOSE)
+    async def _close(self, manager: Keeper, request: Request) -> Response:
+        return await self._end(manager, request, Way.CLOSE)
 
-    async def _cancel(self, keeper: Keeper, request: Request) -> Response:
-        return await self._end(keeper, request, Way.CANCEL)
+    async def _cancel(self, manager: Keeper, request: Request) -> Response:
+        return await self._end(manager, request, Way.CANCEL)
 
-    async def _end(self, keeper: Keeper, request: Request, way: Way) -> Response:
+    async def _end(self, manager: Keeper, request: Request, outcome: Way) -> Response:
         run, data = _run(request), request.headers.get(wire.DATA, "")
         links = read_links(request.headers.get(wire.LINKS, "")) if data else Links()
-        lra = await keeper.end(run, way, links, data)
-        if lra.is_ending and lra.way is not way:
-            raise Refused(412, f"{lra.id} cannot {way}: it is {lra.status}")
+        lra = await manager.end(run, outcome, links, data)
+        if lra.is_ending and lra.way is not outcome:
+            raise Refused(412, f"{lra.id} cannot {outcome}: it is {lra.status}")
         if lra.is_ending:
             status = 202 if _speaks_202(request) else 200
             headers = {"Location": f"{self._base(request)}/{run}/status"} if status == 202 else {}
             return _text(request, "status", lra.status, status, headers)
-        if lra.way is not way:
+        if lra.way is not outcome:
             raise Refused(404, f"{lra.id} has ended already: {lra.status}")
         return _text(request, "status", lra.status)
 
-    async def _renew(self, keeper: Keeper, request: Request) -> Response:
+    async def _renew(self, manager: Keeper, request: Request) -> Response:
         run, limit_ms = _run(request), _limit_ms(request, needed=True)
-        due_ms = keeper.due_ms(limit_ms)
-        await keeper.change(run, lambda lra: rules.renew(lra, due_ms))
+        due_ms = manager.due_ms(limit_ms)
+        await manager.change(run, lambda lra: rules.renew(lra, due_ms))
         return Response(run)
 
-    # Its participants.
+    # Endpoints for an LRA's participants.
 
-    async def _join(self, keeper: Keeper, request: Request) -> Response:
+    async def _join(self, manager: Keeper, request: Request) -> Response:
         links = await self._links(request)
         run, data = _run(request), request.headers.get(wire.DATA, "")
-        due_ms = keeper.due_ms(_limit_ms(request))
-        before = ""
+        due_ms = manager.due_ms(_limit_ms(request))
+        previous_data = ""
 
         def join(lra: LongRunningAction) -> list[Any]:
-            nonlocal before
-            known = rules.number_of(lra, links)
-            before = "" if known is None else lra.participants[known].data
+            nonlocal previous_data
+            existing = rules.number_of(lra, links)
+            previous_data = "" if existing is None else lra.participants[existing].data
             return rules.join(lra, links, data, due_ms)
 
-        lra = await keeper.change(run, join)
+        lra = await manager.change(run, join)
         number = rules.number_of(lra, links)
         assert number is not None
         url = recovery_url(lra, number)
         headers = {wire.RECOVERY: url, "Location": url}
-        if before:
-            headers[wire.DATA] = before
+        if previous_data:
+            headers[wire.DATA] = previous_data
         return _text(request, "recoveryUrl", url, 200, headers)
 
     async def _links(self, request: Request) -> Links:
-        """Those of the header, or of the body; raises `Refused` for what may not be called."""
+        """Parse links from the header or body; raise `LRARequestError` if one may not be called."""
         header = ",".join(request.headers.getlist("link"))
         links = read_links(header.strip() or await _read_body(request))
         if any(len(url.encode()) > LINK_BYTES_MAX for url in msgspec.structs.astuple(links)):
             raise Refused(413, f"a link may have {LINK_BYTES_MAX} bytes: put ids in it, not data")
         if not (links.compensate or links.after):
-            raise Refused(400, "a participant has a link `compensate`, or `after` to only listen")
+            raise Refused(
+                400, "a participant needs a `compensate` link, or an `after` link to only listen"
+            )
         for url in links.urls:
-            if why := self.allowed.why_not(url):
-                raise Refused(403, why)
+            if reason := self.allowed.why_not(url):
+                raise Refused(403, reason)
         return links
 
-    async def _leave(self, keeper: Keeper, request: Request) -> Response:
+    async def _leave(self, manager: Keeper, request: Request) -> Response:
         run, text = _run(request), await _read_body(request)
-        named = text.rpartition(f"/recovery/{run}/")[2]
-        links = Links() if named.isdecimal() else read_links(text)
+        suffix = text.rpartition(f"/recovery/{run}/")[2]
+        links = Links() if suffix.isdecimal() else read_links(text)
 
         def leave(lra: LongRunningAction) -> list[Any]:
-            found = int(named) if named.isdecimal() else rules.number_of(lra, links)
-            return rules.leave(lra, found)
+            number = int(suffix) if suffix.isdecimal() else rules.number_of(lra, links)
+            return rules.leave(lra, number)
 
-        await keeper.change(run, leave)
+        await manager.change(run, leave)
         return Response()
 
-    async def _participant(self, keeper: Keeper, request: Request) -> Response:
-        lra = (await keeper.find(_run(request))).lra
-        links, visitor = lra.participants[_number(request, lra)].links, visitor_of(request)
-        if visitor is None or not visitor.may(Role.APP):
+    async def _participant(self, manager: Keeper, request: Request) -> Response:
+        lra = (await manager.find(_run(request))).lra
+        links, principal = lra.participants[_number(request, lra)].links, visitor_of(request)
+        if principal is None or not principal.may(Role.APP):
             links = Links(*map(without_query, msgspec.structs.astuple(links)))
         return Response(links.header)
 
-    async def _move(self, keeper: Keeper, request: Request) -> Response:
+    async def _move(self, manager: Keeper, request: Request) -> Response:
         links = await self._links(request)
         run = _run(request)
-        lra = await keeper.change(run, lambda lra: rules.move(lra, _number(request, lra), links))
+        lra = await manager.change(run, lambda lra: rules.move(lra, _number(request, lra), links))
         return Response(recovery_url(lra, _number(request, lra)))
 
-    # All of them.
+    # Listing and recovery.
 
-    async def _list(self, keeper: Keeper, request: Request) -> Response:
-        wanted = request.query_params.get("Status", "")
-        if wanted and wanted not in list(ActionStatus):
-            raise Refused(400, f"{wanted:.50} is no status: use one of {', '.join(ActionStatus)}")
-        ended_too = wanted in (ActionStatus.CLOSED, ActionStatus.CANCELLED)
-        found = keeper.all(ended_too=ended_too)
-        return await _all(found, lambda lra: not wanted or lra.status == wanted)
+    async def _list(self, manager: Keeper, request: Request) -> Response:
+        status_filter = request.query_params.get("Status", "")
+        if status_filter and status_filter not in list(ActionStatus):
+            raise Refused(
+                400, f"{status_filter:.50} is not a status: use one of {', '.join(ActionStatus)}"
+            )
+        include_ended = status_filter in (ActionStatus.CLOSED, ActionStatus.CANCELLED)
+        actions = manager.all(ended_too=include_ended)
+        return await _all(actions, lambda lra: not status_filter or lra.status == status_filter)
 
-    async def _recover(self, keeper: Keeper, request: Request) -> Response:
-        await keeper.scan()
-        return await _all(keeper.all(ended_too=False), lambda lra: lra.has_tasks)
+    async def _recover(self, manager: Keeper, request: Request) -> Response:
+        await manager.scan()
+        return await _all(manager.all(ended_too=False), lambda lra: lra.has_tasks)
 
-    async def _list_failed(self, keeper: Keeper, request: Request) -> Response:
-        return await _all(keeper.all(ended_too=False), lambda lra: lra.has_failed)
+    async def _list_failed(self, manager: Keeper, request: Request) -> Response:
+        return await _all(manager.all(ended_too=False), lambda lra: lra.has_failed)
 
-    async def _acknowledge(self, keeper: Keeper, request: Request) -> Response:
+    async def _acknowledge(self, manager: Keeper, request: Request) -> Response:
         run, principal = _run(request), visitor_of(request) or _ANYBODY
-        lra = (await keeper.find(run)).lra
+        lra = (await manager.find(run)).lra
         rules.acknowledge(lra, principal.name)
         async with self._audit.action(principal, "forget-lra", run):
-            await keeper.change(run, lambda now: rules.acknowledge(now, principal.name))
+            await manager.change(run, lambda now: rules.acknowledge(now, principal.name))
         return Response(status_code=204)
 
     def _base(self, request: Request) -> str:
-        """Where clients find the interface: ids begin so, and are URLs of their actions."""
+        """Return the API's public base URL, which is the prefix of every LRA id."""
         if self._url:
             return self._url
         root = request.scope["state"].get("root", "")
@@ -329,7 +333,7 @@ def _number(request: Request, lra: LongRunningAction) -> int:
 
 
 def _limit_ms(request: Request, *, needed: bool = False) -> int:
-    """The parameter `TimeLimit`; 0 without a limit."""
+    """Return the `TimeLimit` parameter in milliseconds; 0 means no limit."""
     text = request.query_params.get("TimeLimit", _appended(request, "limit")).strip()
     if not text and not needed:
         return 0
@@ -355,7 +359,7 @@ def _text(
     status: int = 200,
     headers: Mapping[str, str] | None = None,
 ) -> Response:
-    """One word, or an object with it for who accepts nothing but JSON."""
+    """Return a value as text, or as a JSON object if the client accepts only JSON."""
     accepted = request.headers.get("accept", "")
     if "json" in accepted and "text/" not in accepted and "*/*" not in accepted:
         return Response(
@@ -369,13 +373,13 @@ def _json(value: object) -> Response:
 
 
 async def _all(
-    found: AsyncIterator[LongRunningAction], is_wanted: Callable[[LongRunningAction], bool]
+    actions: AsyncIterator[LongRunningAction], predicate: Callable[[LongRunningAction], bool]
 ) -> Response:
-    return _json([_as_data(lra) async for lra in found if is_wanted(lra)])
+    return _json([_as_data(lra) async for lra in actions if predicate(lra)])
 
 
 def _as_data(lra: LongRunningAction) -> dict[str, object]:
-    """With the names that Narayana's clients read."""
+    """Convert an LRA to the JSON fields that Narayana's clients read."""
     return {
         "lraId": lra.id,
         "lraIdAsString": lra.id,

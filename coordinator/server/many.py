@@ -1,4 +1,4 @@
-"""One action on all that a filter leaves: a preview first, and then only what that has shown."""
+"""Bulk actions: preview the targets that match a filter, then act on exactly those."""
 
 from __future__ import annotations
 
@@ -16,66 +16,68 @@ MANY_MOST = 1_000
 SHOWN_MOST = 50
 
 
-def shown_filter(asked: msgspec.Struct, names: Iterable[str]) -> str:
-    """What the filter of a question with these fields leaves, for the audit log."""
-    values = msgspec.to_builtins(asked, builtin_types=())
+def shown_filter(request: msgspec.Struct, names: Iterable[str]) -> str:
+    """Format a request's filter fields for the audit log."""
+    values = msgspec.to_builtins(request, builtin_types=())
     return f"all with {' '.join(f'{name}={values[name]}' for name in names if values[name])}"
 
 
 class One(msgspec.Struct, frozen=True):
-    """One of those that are left, as it stands, and how to do it there."""
+    """One target of a bulk action, with its version and the function that acts on it."""
 
     target: str
     version: str
     act: Callable[[], Awaitable[Done]]
 
 
-def version_of(found: Sequence[One], *, version: str, dry_run: bool) -> str:
-    """How all of them stand; raises `Problem` if one action cannot be for so many.
+def version_of(items: Sequence[One], *, version: str, dry_run: bool) -> str:
+    """Return the combined version of all targets.
 
-    `version` is what the dry run has answered: if the filter leaves others now, or they stand
-    differently, nothing may be done.
+    Raises:
+        HTTPProblem: There are too many targets, or they have changed since the dry run that
+            returned `version`.
     """
-    if len(found) > MANY_MOST:
+    if len(items) > MANY_MOST:
         raise Problem(
             409,
-            f"more than {MANY_MOST} match, which is the most for one action",
+            f"more than {MANY_MOST} match, which is the limit for one action",
             "narrow the filter",
         )
-    told = " ".join(f"{each.target} {each.version}" for each in found)
-    standing = blake2s(told.encode(), digest_size=6).hexdigest()
-    if not dry_run and standing != version:
-        raise changed("what the filter leaves", standing)
-    return standing
+    versions = " ".join(f"{item.target} {item.version}" for item in items)
+    current = blake2s(versions.encode(), digest_size=6).hexdigest()
+    if not dry_run and current != version:
+        raise changed("the set of matching items", current)
+    return current
 
 
 async def do_to_all(
-    found: Sequence[One], *, version: str, dry_run: bool
+    items: Sequence[One], *, version: str, dry_run: bool
 ) -> tuple[Bulk, Sequence[str]]:
-    """Act on each, some at a time; what refuses is told of each and stops no other.
+    """Act on all targets with bounded concurrency. One rejection does not stop the others.
 
-    With the targets to which it was done.
+    Returns:
+        The result, and the targets on which the action took effect.
     """
-    gate = asyncio.Semaphore(AT_ONCE)
+    semaphore = asyncio.Semaphore(AT_ONCE)
 
-    async def do(one: One) -> Planned:
-        async with gate:
+    async def run(target: One) -> Planned:
+        async with semaphore:
             try:
-                done = await one.act()
+                done = await target.act()
             except Problem as problem:
-                return Planned(one.target, problem.detail, refused=True)
-        return Planned(one.target, done.left or done.said, bool(done.left), done.needless)
+                return Planned(target.target, problem.detail, refused=True)
+        return Planned(target.target, done.left or done.said, bool(done.left), done.needless)
 
-    planned = await asyncio.gather(*map(do, found))
-    refused = sum(each.refused for each in planned)
-    needless = sum(each.needless for each in planned)
+    results = await asyncio.gather(*map(run, items))
+    refused = sum(item.refused for item in results)
+    needless = sum(item.needless for item in results)
     bulk = Bulk(
         dry_run=dry_run,
-        matching=len(found),
-        done=len(found) - refused - needless,
+        matching=len(items),
+        done=len(items) - refused - needless,
         needless=needless,
         refused=refused,
         version=version,
-        planned=planned[:SHOWN_MOST],
+        planned=results[:SHOWN_MOST],
     )
-    return bulk, [each.target for each in planned if not (each.refused or each.needless)]
+    return bulk, [item.target for item in results if not (item.refused or item.needless)]

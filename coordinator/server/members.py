@@ -1,4 +1,4 @@
-"""The members as the dashboard shows them, and what may be asked of one."""
+"""Queries about cluster members."""
 
 from __future__ import annotations
 
@@ -16,68 +16,72 @@ from syncpoint.coordinator.server.watcher import Sight
 SHOWN_MOST = 20
 
 
-def members(coordinator: Coordinator, sight: Sight) -> list[Member]:
-    """All that live, this daemon first."""
-    if sight.picture is None:
+def members(coordinator: Coordinator, poll: Sight) -> list[Member]:
+    """Return all live members, this daemon first."""
+    if poll.picture is None:
         return []
-    here = "" if coordinator.is_closed else coordinator.engine().member
-    found = [_shown(*each, here, sight) for each in sight.picture.members.items()]
-    return sorted(found, key=lambda each: (not each.is_this, each.host, each.process, each.member))
+    own_id = "" if coordinator.is_closed else coordinator.engine().member
+    summaries = [_shown(*item, own_id, poll) for item in poll.picture.members.items()]
+    return sorted(
+        summaries, key=lambda item: (not item.is_this, item.host, item.process, item.member)
+    )
 
 
-async def show_member(coordinator: Coordinator, sight: Sight, text: str) -> OneMember:
-    """One of them as it is at this moment, with what it has in flight by the latest look."""
+async def show_member(coordinator: Coordinator, poll: Sight, text: str) -> OneMember:
+    """Return a member's current state, with its in-flight transactions from the latest poll."""
     engine = coordinator.engine()
     member = MemberId(text)
-    beat = (await engine.alive()).get(member)
-    if beat is None:
+    heartbeat = (await engine.alive()).get(member)
+    if heartbeat is None:
         next_step = (
-            "look at the list of members: one that has ended is gone, and others recover in its "
-            "place"
+            "check the list of members: a member that has exited is removed, and others recover "
+            "its transactions"
         )
-        raise Problem(404, f"no member {member} lives", next_step)
-    shown = _shown(member, beat, engine.member, sight)
-    owned = (each for each in sight.views if each.owner == member)
+        raise Problem(404, f"member {member} is not alive", next_step)
+    summary = _shown(member, heartbeat, engine.member, poll)
+    owned = (view for view in poll.views if view.owner == member)
     return OneMember(
-        **{name: getattr(shown, name) for name in Member.__struct_fields__},
-        transactions=[listed(each) for each in islice(owned, SHOWN_MOST)],
-        options=_options(shown),
+        **{name: getattr(summary, name) for name in Member.__struct_fields__},
+        transactions=[listed(view) for view in islice(owned, SHOWN_MOST)],
+        options=_options(summary),
     )
 
 
-def _shown(member: MemberId, beat: Beat, here: str, sight: Sight) -> Member:
-    sagas = sight.sagas[member]
+def _shown(member: MemberId, heartbeat: Beat, own_id: str, poll: Sight) -> Member:
+    sagas = poll.sagas[member]
     return Member(
         member=member,
-        version=str(beat.obeys.number),
-        host=beat.host,
-        process=beat.process,
-        work=_work(beat, sagas),
-        working=beat.working,
+        version=str(heartbeat.obeys.number),
+        host=heartbeat.host,
+        process=heartbeat.process,
+        work=_work(heartbeat, sagas),
+        working=heartbeat.working,
         sagas=sagas,
-        order=beat.obeys if beat.obeys.number else None,
-        is_this=member == here,
-        sweeps=beat.sweeps,
-        in_flight=len(beat.in_flight),
-        committed=beat.tally.committed,
-        aborted=beat.tally.aborted,
-        recovered=beat.tally.recovered,
-        clock_seconds=(beat.clock_ms - now_ms()) / 1000,
+        order=heartbeat.obeys if heartbeat.obeys.number else None,
+        is_this=member == own_id,
+        sweeps=heartbeat.sweeps,
+        in_flight=len(heartbeat.in_flight),
+        committed=heartbeat.tally.committed,
+        aborted=heartbeat.tally.aborted,
+        recovered=heartbeat.tally.recovered,
+        clock_seconds=(heartbeat.clock_ms - now_ms()) / 1000,
     )
 
 
-def _work(beat: Beat, sagas: int) -> Work:
-    if beat.is_daemon:
+def _work(heartbeat: Beat, sagas: int) -> Work:
+    if heartbeat.is_daemon:
         return Work.DAEMON
-    if not beat.obeys.drains:
+    if not heartbeat.obeys.drains:
         return Work.SERVING
-    return Work.DRAINING if beat.working or sagas else Work.DRAINED
+    return Work.DRAINING if heartbeat.working or sagas else Work.DRAINED
 
 
 def _options(member: Member) -> list[Option]:
     if member.work is Work.DAEMON:
         return []
     if member.work is Work.SERVING:
-        explains = "it begins nothing more and ends what it has begun, before you stop its process"
+        explains = (
+            "rejects new transactions and finishes running ones, so that you can stop its process"
+        )
         return [Option("drain", "Drain", explains)]
-    return [Option("resume", "Take it back", "it begins transactions again")]
+    return [Option("resume", "Resume", "it begins transactions again")]

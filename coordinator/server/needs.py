@@ -1,4 +1,4 @@
-"""What only a person can end, each with the evidence and with what may be done."""
+"""Items that need an operator's attention, each with evidence and a next step."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from syncpoint.coordinator.server.answers import Need, Needs
 from syncpoint.coordinator.server.watcher import Sight
 
 _NEXT = {
-    None: "Compare the databases, then end the branch as the others have ended.",
-    "heuristic": "Compare the databases, mend them by hand, then acknowledge it.",
+    None: "Compare the databases, then give the branch the same outcome as the others.",
+    "heuristic": "Compare the databases, repair them manually, then acknowledge the incident.",
 }
 
 
-def needs(sight: Sight) -> Needs:
-    """Quarantined branches, heuristic endings, records that cannot be read, parked sagas."""
-    found = [] if sight.picture is None else list(_of_transactions(sight.picture))
-    found += [_of_saga(each) for each in sight.parked]
-    return Needs(sorted(found, key=lambda each: each.since_ms))
+def needs(poll: Sight) -> Needs:
+    """List quarantined branches, heuristic outcomes, unreadable records and parked sagas."""
+    items = [] if poll.picture is None else list(_of_transactions(poll.picture))
+    items += [_of_saga(item) for item in poll.parked]
+    return Needs(sorted(items, key=lambda item: item.since_ms))
 
 
-def _of_transactions(picture: Picture) -> Iterator[Need]:
-    for incident in picture.server_incidents:
+def _of_transactions(snapshot: Picture) -> Iterator[Need]:
+    for incident in snapshot.server_incidents:
         yield Need(
             kind=incident_kind(incident),
             subject=incident.gid,
@@ -36,7 +36,7 @@ def _of_transactions(picture: Picture) -> Iterator[Need]:
             next=f"Then acknowledge it: {acknowledge_command(incident)}",
             page="/needs",
         )
-    for incidents in picture.incidents.values():
+    for incidents in snapshot.incidents.values():
         for incident in incidents:
             xid = Xid.parse(incident.gid)
             transaction = incident.gid if xid is None else xid.transaction
@@ -49,7 +49,7 @@ def _of_transactions(picture: Picture) -> Iterator[Need]:
                 next=_NEXT[None if incident.kind is None else "heuristic"],
                 page=f"/transactions/{transaction}",
             )
-    for view in picture.views:
+    for view in snapshot.views:
         if view.why_unreadable:
             yield Need(
                 kind="unreadable record",
@@ -69,6 +69,6 @@ def _of_saga(view: SagaView) -> Need:
         where=view.function,
         since_ms=id_time_ms(TransactionId(view.run)),
         evidence=view.parked,
-        next="Mend what is wrong and let it go on, or choose what else may be done on its page.",
+        next="Fix the cause and resume the saga, or choose another action on its page.",
         page=f"/sagas/{quote(view.saga, safe='')}",
     )

@@ -1,4 +1,4 @@
-"""The OpenAPI document, made from the table of the desk and the types that it names."""
+"""The OpenAPI document, generated from the endpoint table and its types."""
 
 from __future__ import annotations
 
@@ -9,10 +9,60 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.server.answers import News
-from syncpoint.coordinator.server.desk import ACTS, READS, Act, Read
+from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.members.base import DrainOrder
+from syncpoint.coordinator.model import Verdict
+from syncpoint.coordinator.operating.examining import ShownWaiter
+from syncpoint.coordinator.operating.finished import Which
+from syncpoint.coordinator.operating.locks import LockView, Waiting
+from syncpoint.coordinator.operating.next_step import Actor, Choice, Next
+from syncpoint.coordinator.operating.picture import BranchView, State
+from syncpoint.coordinator.operating.sagas import SagaView
+from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.server.acting import Ask, AskMany, AskResolve
+from syncpoint.coordinator.server.acting_on_sagas import AskManySagas, AskSend, AskSkip
+from syncpoint.coordinator.server.answers import (
+    Alert,
+    Branch,
+    Bulk,
+    Change,
+    Checked,
+    Done,
+    Listed,
+    Locks,
+    LogStatus,
+    Member,
+    Members,
+    Need,
+    Needs,
+    News,
+    OneLock,
+    OneMember,
+    Option,
+    Overview,
+    Participant,
+    Planned,
+    Saga,
+    Sagas,
+    Settings,
+    Transaction,
+    Transactions,
+    Work,
+)
+from syncpoint.coordinator.server.audit import AuditPage, Entry
+from syncpoint.coordinator.server.chronicle import Moment
+from syncpoint.coordinator.server.desk import ACTS, READS, Act, Nothing, Read, WantedAudit
+from syncpoint.coordinator.server.history import Span
+from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.reading import Wanted
+from syncpoint.coordinator.server.sagas import WantedSagas
+from syncpoint.saga.family import Relative
+from syncpoint.saga.model import State as SagaState
+from syncpoint.saga.timeline import EventLine, Failure, Said, StepLine, Timeline
+from syncpoint.saga.timeline import Work as StepWork
 
 REFERENCES = "#/components/schemas/{name}"
+_REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')
 
 
 class ProblemDetails(msgspec.Struct, frozen=True):
@@ -25,15 +75,85 @@ class ProblemDetails(msgspec.Struct, frozen=True):
     next_step: str = ""
 
 
+PUBLISHED_NAMES: dict[type[Any], str] = {
+    Actor: "Actor",
+    Alert: "Alert",
+    Ask: "Ask",
+    AskMany: "AskMany",
+    AskManySagas: "AskManySagas",
+    AskResolve: "AskResolve",
+    AskSend: "AskSend",
+    AskSkip: "AskSkip",
+    AuditPage: "AuditPage",
+    Branch: "Branch",
+    BranchView: "BranchView",
+    Bulk: "Bulk",
+    Change: "Change",
+    Checked: "Checked",
+    Choice: "Choice",
+    Done: "Done",
+    DrainOrder: "DrainOrder",
+    Entry: "Entry",
+    EventLine: "EventLine",
+    Failure: "Failure",
+    Finding: "Finding",
+    Level: "Level",
+    Listed: "Listed",
+    LockView: "LockView",
+    Locks: "Locks",
+    LogStatus: "LogStatus",
+    Member: "Member",
+    Members: "Members",
+    Moment: "Moment",
+    Need: "Need",
+    Needs: "Needs",
+    News: "News",
+    Next: "Next",
+    Nothing: "Nothing",
+    OneLock: "OneLock",
+    OneMember: "OneMember",
+    Option: "Option",
+    Overview: "Overview",
+    Participant: "Participant",
+    Planned: "Planned",
+    ProblemDetails: "ProblemDetails",
+    Relative: "Relative",
+    Role: "Role",
+    Saga: "Saga",
+    SagaView: "SagaView",
+    Sagas: "Sagas",
+    Said: "Said",
+    Settings: "Settings",
+    ShownWaiter: "ShownWaiter",
+    Span: "Span",
+    StepLine: "StepLine",
+    Timeline: "Timeline",
+    Transaction: "Transaction",
+    Transactions: "Transactions",
+    Verdict: "Verdict",
+    Waiting: "Waiting",
+    Wanted: "Wanted",
+    WantedAudit: "WantedAudit",
+    WantedSagas: "WantedSagas",
+    Which: "Which",
+    Word: "Word",
+    State: "coordinator.operating.picture.State",
+    Work: "coordinator.server.answers.Work",
+    SagaState: "saga.model.State",
+    StepWork: "saga.timeline.Work",
+}
+"""The schema name of each type. Generated clients use these names, so they must not change."""
+
+
 @cache
 def document(prefix: str) -> dict[str, Any]:
-    """All of the API below a path."""
+    """Return the OpenAPI document for the API under `prefix`."""
     schemas = _schemas()[1]
     paths: dict[str, dict[str, Any]] = {}
-    for read in READS:
-        paths.setdefault(_path(prefix, read.path), {})["get"] = _reading(read)
-    for act in ACTS:
-        paths.setdefault(_path(prefix, act.path), {})["post"] = _acting(act)
+    for query_endpoint in READS:
+        paths.setdefault(_path(prefix, query_endpoint.path), {})["get"] = _reading(query_endpoint)
+    for action in ACTS:
+        paths.setdefault(_path(prefix, action.path), {})["post"] = _acting(action)
     paths[f"{prefix}/events"] = {"get": _EVENTS}
     return {
         "openapi": "3.1.0",
@@ -57,52 +177,61 @@ def _path(prefix: str, path: str) -> str:
 
 @cache
 def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
-    """Where each type is described, and the descriptions by their names."""
-    kinds = [each.answers for each in (*READS, *ACTS)] + [each.asks for each in (*READS, *ACTS)]
-    named: list[type[Any]] = list(dict.fromkeys([*kinds, News, ProblemDetails]))
-    # Modules tell types of one name apart. Clients have code with those names, which go on without
-    # the name of the package.
-    found = msgspec.json.encode(
-        msgspec.json.schema_components(named, ref_template=REFERENCES), order="deterministic"
-    )
-    references, schemas = msgspec.json.decode(found.replace(b"schemas/syncpoint.", b"schemas/"))
-    plain = {name.removeprefix("syncpoint."): schema for name, schema in schemas.items()}
-    return dict(zip(named, references, strict=True)), plain
+    """Return the reference to each type's schema, and the schemas by their published names."""
+    endpoints: list[Read | Act] = [*READS, *ACTS]
+    types: list[type[Any]] = [*PUBLISHED_NAMES]
+    types += [endpoint.answers for endpoint in endpoints]
+    types += [endpoint.asks for endpoint in endpoints]
+    generated, components = msgspec.json.schema_components(types, ref_template=REFERENCES)
+    published: dict[str, str] = {}
+    for cls, reference in zip(types, generated, strict=True):
+        if name := PUBLISHED_NAMES.get(cls):
+            generated_name = reference["$ref"].rpartition("/")[2]
+            published[generated_name] = name
+            components[generated_name]["title"] = name.rpartition(".")[2]
+    renamed = {published.get(key, key): schema for key, schema in components.items()}
+    text = msgspec.json.encode([generated, renamed], order="deterministic").decode()
+    text = _REFERENCED_NAME.sub(lambda match: published.get(match[0], match[0]), text)
+    references, schemas = msgspec.json.decode(text)
+    return dict(zip(types, references, strict=True)), schemas
 
 
-def _operation(each: Read | Act) -> dict[str, Any]:
+def _operation(endpoint: Read | Act) -> dict[str, Any]:
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-        for name in re.findall(r"{(\w+)", each.path)
+        for name in re.findall(r"{(\w+)", endpoint.path)
     ]
-    content = {"application/json": {"schema": _schemas()[0][each.answers]}}
+    content = {"application/json": {"schema": _schemas()[0][endpoint.answers]}}
     return {
-        "operationId": each.name,
-        "summary": each.tells,
-        "description": f"Needs the role `{each.role}`.",
+        "operationId": endpoint.name,
+        "summary": endpoint.tells,
+        "description": f"Needs the role `{endpoint.role}`.",
         "parameters": parameters,
-        "responses": {"200": {"description": each.tells, "content": content}, "default": _PROBLEM},
+        "responses": {
+            "200": {"description": endpoint.tells, "content": content},
+            "default": _PROBLEM,
+        },
     }
 
 
-def _reading(read: Read) -> dict[str, Any]:
-    operation = _operation(read)
+def _reading(query_endpoint: Read) -> dict[str, Any]:
+    operation = _operation(query_endpoint)
     references, schemas = _schemas()
-    asked = schemas[references[read.asks]["$ref"].rpartition("/")[2]]
-    for name, field in asked.get("properties", {}).items():
+    request_schema = schemas[references[query_endpoint.asks]["$ref"].rpartition("/")[2]]
+    for name, field in request_schema.get("properties", {}).items():
         operation["parameters"].append({"name": name, "in": "query", "schema": _plain(field)})
     return operation
 
 
 def _plain(field: dict[str, Any]) -> dict[str, Any]:
-    """A parameter of the query; one that is left out is null, which no address can say."""
+    """Remove the null alternative from a query parameter's schema; a URL cannot express null."""
     choices: list[dict[str, Any]] = field.get("anyOf", [field])
-    return next(each for each in choices if each.get("type") != "null")
+    return next(choice for choice in choices if choice.get("type") != "null")
 
 
-def _acting(act: Act) -> dict[str, Any]:
-    body = {"application/json": {"schema": _schemas()[0][act.asks]}}
-    return {**_operation(act), "requestBody": {"required": True, "content": body}}
+def _acting(action: Act) -> dict[str, Any]:
+    body = {"application/json": {"schema": _schemas()[0][action.asks]}}
+    return {**_operation(action), "requestBody": {"required": True, "content": body}}
 
 
 _PROBLEM = {
@@ -114,7 +243,10 @@ _EVENTS = {
     "summary": "Changes, as server-sent events named `changed`; their data is a `News`",
     "description": "Needs the role `reader`. The first event gives the present state.",
     "responses": {
-        "200": {"description": "Until one side hangs up", "content": {"text/event-stream": {}}},
+        "200": {
+            "description": "Open until disconnected",
+            "content": {"text/event-stream": {}},
+        },
         "default": _PROBLEM,
     },
 }

@@ -1,6 +1,6 @@
-"""How the cluster is: what is in doubt, who lives, who answers, and what is wrong.
+"""The cluster overview: in-doubt transactions, members, participants and alerts.
 
-Everything is taken from what the watcher has seen; nobody is asked.
+Built from the latest poll, without any I/O.
 """
 
 from __future__ import annotations
@@ -27,83 +27,83 @@ IN_DOUBT_SECONDS_MOST = 60.0
 LONGEST_MOST = 6
 
 
-def overview(coordinator: Coordinator, watcher: Watcher, obstacle: str) -> Overview:
-    """The first page; `obstacle` is why the daemon does not work just now, or empty."""
-    sight = watcher.sight
-    found_participants = participants(coordinator, sight)
-    log = _log_status(coordinator, sight)
-    incidents = [] if sight.picture is None else sight.picture.server_incidents
+def overview(coordinator: Coordinator, poller: Watcher, obstacle: str) -> Overview:
+    """Build the overview; `obstacle` is why the daemon is not operational, or empty."""
+    poll = poller.sight
+    summaries = participants(coordinator, poll)
+    log = _log_status(coordinator, poll)
+    incidents = [] if poll.picture is None else poll.picture.server_incidents
     alerts = [
         *map(_of_server_incident, incidents),
-        *_of_daemon(sight, obstacle),
-        *_of_transactions(sight),
-        *_of_participants(found_participants),
+        *_of_daemon(poll, obstacle),
+        *_of_transactions(poll),
+        *_of_participants(summaries),
         *_of_log(log),
     ]
-    oldest = sight.oldest_in_doubt
+    oldest = poll.oldest_in_doubt
     return Overview(
         cluster=coordinator.cluster,
         at_ms=now_ms(),
         healthy=not alerts,
         alerts=alerts,
-        counts=sight.counts,
-        needs=sight.counts[State.NEEDS_PERSON] + len(sight.parked) + len(incidents),
+        counts=poll.counts,
+        needs=poll.counts[State.NEEDS_PERSON] + len(poll.parked) + len(incidents),
         oldest_in_doubt=None if oldest is None else listed(oldest),
-        longest=[listed(each) for each in _longest(sight)],
-        participants=found_participants,
-        members=members(coordinator, sight),
+        longest=[listed(view) for view in _longest(poll)],
+        participants=summaries,
+        members=members(coordinator, poll),
         log=log,
-        spans=list(watcher.history.spans),
+        spans=list(poller.history.spans),
     )
 
 
-def _longest(sight: Sight) -> list[View]:
+def _longest(poll: Sight) -> list[View]:
     states = (State.NEEDS_PERSON, State.IN_DOUBT, State.IN_FLIGHT)
-    found: list[View] = []
+    views: list[View] = []
     for state in states:
-        found += sight.oldest(state, LONGEST_MOST - len(found))
-    return found
+        views += poll.oldest(state, LONGEST_MOST - len(views))
+    return views
 
 
-def participants(coordinator: Coordinator, sight: Sight) -> list[Participant]:
-    """All that are configured, by name."""
-    open_ones = {} if coordinator.is_closed else coordinator.engine().participants
-    away = coordinator.unreachable if sight.picture is None else sight.picture.unreachable
-    found = []
-    for each in sorted(coordinator.participants, key=lambda each: each.name):
-        opened = open_ones.get(each.name)
+def participants(coordinator: Coordinator, poll: Sight) -> list[Participant]:
+    """Return the status of every configured participant, ordered by name."""
+    open_participants = {} if coordinator.is_closed else coordinator.engine().participants
+    unreachable = coordinator.unreachable if poll.picture is None else poll.picture.unreachable
+    summaries = []
+    for participant in sorted(coordinator.participants, key=lambda participant: participant.name):
+        opened = open_participants.get(participant.name)
         slots = opened.prepared_slots if isinstance(opened, Slotted) else None
-        oldest = sight.oldest_left(each.name)
-        found.append(
+        oldest = poll.oldest_left(participant.name)
+        summaries.append(
             Participant(
-                participant=each.name,
-                kind=type(each).__name__,
-                why_away=away.get(each.name, "" if opened else "it is not open yet"),
-                in_doubt=sight.left[each.name],
+                participant=participant.name,
+                kind=type(participant).__name__,
+                why_away=unreachable.get(participant.name, "" if opened else "it is not open yet"),
+                in_doubt=poll.left[participant.name],
                 oldest_seconds=None if oldest is None else oldest.age_seconds,
                 slots_used=None if slots is None else slots[0],
                 slots=None if slots is None else slots[1],
             )
         )
-    return found
+    return summaries
 
 
-def _log_status(coordinator: Coordinator, sight: Sight) -> LogStatus:
-    measures = coordinator.measures
+def _log_status(coordinator: Coordinator, poll: Sight) -> LogStatus:
+    stats = coordinator.measures
     engine: Engine | None = None if coordinator.is_closed else coordinator.engine()
-    counts = (measures.log.get("read") or Times()).counts
+    counts = (stats.log.get("read") or Times()).counts
     return LogStatus(
         coordinator.log_url.partition(":")[0],
         quantile(counts, 0.5),
         quantile(counts, 0.99),
-        sum(measures.log_failures.values()),
-        0 if sight.picture is None else len(sight.picture.unreadable),
+        sum(stats.log_failures.values()),
+        0 if poll.picture is None else len(poll.picture.unreadable),
         0 if engine is None else id_time_ms(engine.horizon),
     )
 
 
-def _of_daemon(sight: Sight, obstacle: str) -> Iterator[Alert]:
-    if problem := obstacle or sight.problem:
+def _of_daemon(poll: Sight, obstacle: str) -> Iterator[Alert]:
+    if problem := obstacle or poll.problem:
         yield Alert("not looking", f"This page shows old data: {problem}", "/", grave=True)
 
 
@@ -112,27 +112,27 @@ def _of_server_incident(incident: Incident) -> Alert:
     return Alert(kind, f"{incident.participant} was {kind}", "/needs", grave=is_restore(incident))
 
 
-def _of_transactions(sight: Sight) -> Iterator[Alert]:
-    for count, what in (
-        (sight.counts[State.NEEDS_PERSON], "transaction"),
-        (len(sight.parked), "saga"),
+def _of_transactions(poll: Sight) -> Iterator[Alert]:
+    for count, noun in (
+        (poll.counts[State.NEEDS_PERSON], "transaction"),
+        (len(poll.parked), "saga"),
     ):
         if count:
-            text = f"{count} {what}{'s need' if count > 1 else ' needs'} a person"
+            text = f"{count} {noun}{'s need' if count > 1 else ' needs'} attention"
             yield Alert("needs a person", text, "/needs", grave=True)
-    oldest = sight.oldest_in_doubt
+    oldest = poll.oldest_in_doubt
     if oldest is not None and oldest.age_seconds > IN_DOUBT_SECONDS_MOST:
         text = f"The oldest transaction in doubt began {shown_age(oldest.age_seconds)} ago"
         yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
 
 
-def _of_participants(found: list[Participant]) -> Iterator[Alert]:
-    for each in found:
-        if each.why_away:
-            text = f"{each.participant} cannot be reached: {each.why_away}"
+def _of_participants(summaries: list[Participant]) -> Iterator[Alert]:
+    for summary in summaries:
+        if summary.why_away:
+            text = f"{summary.participant} cannot be reached: {summary.why_away}"
             yield Alert("participant away", text, "/participants", grave=True)
-        if each.slots and (each.slots_used or 0) > SLOTS_SHARE_MOST * each.slots:
-            text = f"{each.participant} has {each.slots_used} of {each.slots} slots taken"
+        if summary.slots and (summary.slots_used or 0) > SLOTS_SHARE_MOST * summary.slots:
+            text = f"{summary.participant} has {summary.slots_used} of {summary.slots} slots taken"
             yield Alert("slots", text, "/participants")
 
 

@@ -1,7 +1,7 @@
-"""Renders the dashboard: what the desk answers, as pages that need no script.
+"""Render API responses as dashboard pages that work without JavaScript.
 
-With JavaScript htmx loads a page again when the event stream tells of a change, and puts only what
-is different into it.
+With JavaScript, htmx reloads a page when the event stream reports a change and updates only the
+parts that differ.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ VALUE_CHARACTERS_MAX = 400
 
 
 class Pages:
-    """The templates, with what all of them need."""
+    """Renderer for the dashboard's Jinja templates."""
 
-    def __init__(self, desk: Desk) -> None:
-        self._desk = desk
+    def __init__(self, context: Desk) -> None:
+        self._desk = context
         self._templates = templates(
             "syncpoint.coordinator.server", trim_blocks=True, lstrip_blocks=True
         )
@@ -66,37 +66,37 @@ class Pages:
         }
 
     def files(self) -> BaseRoute:
-        """The style sheet and the scripts, which anybody may have."""
+        """Return the route for style sheets and scripts, which need no authentication."""
         return mount("/static", StaticFiles(directory=STATIC), role=None)
 
-    def show(self, request: Request, name: str, found: object, asked: object) -> Response:
-        """A page of the dashboard: what was found, and what was asked for."""
-        return self._render(request, f"{name}.html", found=found, asked=asked)
+    def show(self, request: Request, name: str, result: object, query: object) -> Response:
+        """Render the page `name` for a query and its result."""
+        return self._render(request, f"{name}.html", found=result, asked=query)
 
     def acted(
-        self, request: Request, act: Act, done: Done | Bulk, form: Mapping[str, str]
+        self, request: Request, endpoint: Act, done: Done | Bulk, form: Mapping[str, str]
     ) -> Response:
-        """What came of an action, or would; then with a form that does it."""
+        """Render an action's result, or its dry-run preview with a confirmation form."""
         fields = {**form, "dry_run": "false"}
-        place = back = page_above(request)
+        page_path = back = page_above(request)
         if isinstance(done, Bulk):
             fields["version"] = done.version
-            asked = {name: form[name] for name in form if name not in Ask.__struct_fields__}
-            back = f"{place}?{urlencode(asked)}" if asked else place
-        shown = {"act": act, "done": done, "fields": fields, "place": place, "back": back}
-        return self._render(request, "acted.html", found=done, **shown)
+            query = {name: form[name] for name in form if name not in Ask.__struct_fields__}
+            back = f"{page_path}?{urlencode(query)}" if query else page_path
+        values = {"act": endpoint, "done": done, "fields": fields, "place": page_path, "back": back}
+        return self._render(request, "acted.html", found=done, **values)
 
     def _render(self, request: Request, name: str, **values: Any) -> Response:
-        principal, desk, path = principal_of(request), self._desk, path_of(request)
+        principal, context, path = principal_of(request), self._desk, path_of(request)
         status = values["found"]
         if not isinstance(status, Overview):
-            status = overview(desk.coordinator, desk.watcher, desk.health.obstacle)
-        paths = {each.path: each.role for each in ACTS}
+            status = overview(context.coordinator, context.watcher, context.health.obstacle)
+        paths = {endpoint.path: endpoint.role for endpoint in ACTS}
         allowed = {path.replace(":path", "") for path, role in paths.items() if principal.may(role)}
         root = root_of(request)
 
         def here(**changed: object) -> str:
-            """This page with another query."""
+            """Return the URL of the current page with changed query parameters."""
             query = {**request.query_params, **changed}
             text = urlencode({key: value for key, value in query.items() if value != ""})
             return f"{root}{path}{'?' if text else ''}{text}"
@@ -116,24 +116,24 @@ class Pages:
 
 
 def ago(at_ms: int) -> Markup:
-    """A time as people say it, with the exact one for who points at it."""
+    """Format a timestamp as relative time, with the exact time as a tooltip."""
     seconds = (now_ms() - at_ms) / 1000
-    told = f"{shown_age(seconds)} ago" if seconds >= 0 else f"in {shown_age(-seconds)}"
-    return Markup('<time title="{}">{}</time>').format(exact(at_ms), told)
+    label = f"{shown_age(seconds)} ago" if seconds >= 0 else f"in {shown_age(-seconds)}"
+    return Markup('<time title="{}">{}</time>').format(exact(at_ms), label)
 
 
 def exact(at_ms: int) -> str:
-    """A time to the millisecond."""
+    """Format a timestamp in UTC with millisecond precision."""
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03} UTC"
 
 
 def offset(seconds: float) -> str:
-    """How much later, or earlier, something was."""
+    """Format a signed time difference."""
     sign = "-" if seconds < 0 else "+"
     return f"{sign}{shown_seconds(abs(seconds)) if abs(seconds) < 120 else shown_age(abs(seconds))}"
 
 
 def shown_value(value: object) -> str:
-    """What a step was given, or has returned, as JSON that is not too long."""
+    """Format a step's argument or result as truncated JSON."""
     text = json.dumps(msgspec.to_builtins(value), ensure_ascii=False)
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[: VALUE_CHARACTERS_MAX - 1]}…"

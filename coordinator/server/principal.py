@@ -1,4 +1,4 @@
-"""Who asks for something, and what he may do."""
+"""Authenticated identities and their roles."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ import msgspec
 
 
 class Role(StrEnum):
-    """What somebody may do. Each role includes all those before it.
+    """Access level. Each role includes all roles listed before it.
 
-    There is one order, so that nobody has to work out what a set of roles adds up to.
+    Roles are totally ordered, so there are no combinations to reason about.
     """
 
     READER = "reader"
-    """Sees how things are, but nothing that users' work holds."""
+    """Can view status, but no application data."""
     APP = "app"
-    """A service."""
+    """Role for services."""
     OPERATOR = "operator"
-    """Also sees what waits in full, and does what is safe at any time: retry now, resume."""
+    """Can also view application data and run actions that are always safe: retry, resume."""
     RESOLVER = "resolver"
-    """Also gives a person's word, which cannot be taken back: resolve, forget, skip, compensate."""
+    """Can also make irreversible decisions: resolve, forget, skip, compensate."""
     ADMIN = "admin"
-    """Also whatever concerns the access of others."""
+    """Can also manage other users' access."""
 
     def includes(self, other: Role) -> bool:
-        """Whether who has this role may do what needs the other."""
+        """Return whether this role grants everything that `other` does."""
         order = tuple(Role)
         return order.index(self) >= order.index(other)
 
@@ -35,10 +35,10 @@ Way = Literal["token", "session", "terminal"]
 
 
 class Principal(msgspec.Struct, frozen=True):
-    """Somebody who has shown who he is.
+    """An authenticated user or service.
 
-    `way` is how he came: with a `token` in the request, in a browser's `session`, or as who sits at
-    the machine's `terminal`.
+    `way` is the authentication method: a bearer `token`, a browser `session`, or the local
+    `terminal`.
     """
 
     name: str
@@ -46,5 +46,5 @@ class Principal(msgspec.Struct, frozen=True):
     way: Way
 
     def may(self, role: Role) -> bool:
-        """Whether he may do what needs this role."""
+        """Return whether the principal has `role` or a higher one."""
         return self.role.includes(role)

@@ -1,4 +1,4 @@
-"""What goes wrong with a request, as RFC 9457 has it: a title, what happened, and the next step."""
+"""HTTP errors as RFC 9457 problem details, extended with a suggested next step."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ MEDIA_TYPE = "application/problem+json"
 
 
 class Problem(Exception):
-    """Ends a request with this status.
+    """An error that ends a request with an HTTP status.
 
-    `detail` is what happened to this request and `next_step` what to do about it; neither holds a
-    secret or what users' work holds. `more` are further members of the answer.
+    `detail` says what happened and `next_step` how to fix it; neither may contain secrets or
+    application data. `extensions` are additional members of the response.
     """
 
     def __init__(
@@ -27,7 +27,7 @@ class Problem(Exception):
         next_step: str = "",
         *,
         headers: Mapping[str, str] | None = None,
-        **more: object,
+        **extensions: object,
     ) -> None:
         super().__init__(detail)
         self.status = status
@@ -35,22 +35,22 @@ class Problem(Exception):
         self.detail = detail
         self.next_step = next_step
         self.headers = dict(headers or {})
-        self.more = more
+        self.more = extensions
 
 
-def changed(what: str, version: str) -> Problem:
-    """Somebody acts on what he has not seen; `version` is that of what stands now."""
+def changed(subject: str, version: str) -> Problem:
+    """Return the 409 error for an action based on stale state; `version` is the current one."""
     return Problem(
         409,
-        f"{what} has changed since you looked",
-        "look again, and decide by the present state",
+        f"{subject} has changed since you read it",
+        "reload it and decide based on the current state",
         version=version,
     )
 
 
 def as_json(problem: Problem) -> Response:
-    """The answer of the API."""
-    told = {
+    """Render a problem as an `application/problem+json` response."""
+    fields = {
         "type": "about:blank",
         "title": problem.title,
         "status": problem.status,
@@ -58,6 +58,6 @@ def as_json(problem: Problem) -> Response:
         "next_step": problem.next_step,
         **problem.more,
     }
-    body = msgspec.json.encode({name: value for name, value in told.items() if value != ""})
+    body = msgspec.json.encode({name: value for name, value in fields.items() if value != ""})
     text = escaped(body.decode())
     return Response(text, problem.status, problem.headers, media_type=MEDIA_TYPE)

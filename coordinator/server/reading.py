@@ -1,6 +1,6 @@
-"""Answers the questions of the dashboard and of the HTTP API about transactions.
+"""Transaction queries for the HTTP API and the dashboard.
 
-Lists come from the latest sight of the watcher; one transaction is asked for at this moment.
+Lists come from the latest poll; a single transaction is read live.
 """
 
 from __future__ import annotations
@@ -26,86 +26,86 @@ from syncpoint.coordinator.server.watcher import Sight, Watcher
 
 LIMIT_MOST = 500
 READ_MOST = 5_000
-"""So many finished records are read for one page, when a filter leaves few of them."""
+"""Maximum number of finished records scanned for one page when a filter matches few of them."""
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Which transactions: in a state, with a participant, of an owner, older than some seconds."""
+    """Filter on a transaction's state, participant, owner and minimum age in seconds."""
 
     state: Which | None = None
     participant: str = ""
     owner: str = ""
     older_than: float = 0.0
 
-    def select(self, sight: Sight) -> Sequence[View]:
-        """Those that are meant, on all pages, the oldest first."""
-        found = sight.views
+    def select(self, poll: Sight) -> Sequence[View]:
+        """Return all matching transactions, oldest first."""
+        views = poll.views
         if self.participant:
-            found = sight.by_participant.get(self.participant, ())
+            views = poll.by_participant.get(self.participant, ())
         if self.state is not None:
-            found = [each for each in found if self.state.has(each)]
+            views = [view for view in views if self.state.has(view)]
         if self.owner:
-            found = [each for each in found if each.owner == self.owner]
+            views = [view for view in views if view.owner == self.owner]
         if self.older_than > 0:
             now = now_ms()
             youngest = id_floor(now - int(min(self.older_than * 1000, now)) + 1)
-            found = found[: position_of(found, youngest)]
-        return found
+            views = views[: position_of(views, youngest)]
+        return views
 
 
 class Wanted(Filter, frozen=True, kw_only=True):
-    """One page of them: `after` is the last id of the page before, `limit` how many it has."""
+    """Query for up to `limit` transactions; `after` is the last id of the previous page."""
 
     after: UUID | None = None
     limit: int = 50
 
 
-def list_transactions(sight: Sight, wanted: Wanted) -> Transactions:
-    """A page of what is in flight, in doubt, or needs a person."""
-    limit = min(max(wanted.limit, 1), LIMIT_MOST)
-    matching = wanted.select(sight)
-    first = position_of(matching, f"{wanted.after}~") if wanted.after else 0
+def list_transactions(poll: Sight, query: Wanted) -> Transactions:
+    """Return a page of transactions that are in flight, in doubt or need attention."""
+    limit = min(max(query.limit, 1), LIMIT_MOST)
+    matching = query.select(poll)
+    first = position_of(matching, f"{query.after}~") if query.after else 0
     page = matching[first : first + limit]
     return Transactions(
-        transactions=[listed(each) for each in page],
+        transactions=[listed(view) for view in page],
         matching=len(matching),
         after=page[-1].transaction if len(matching) > first + limit else None,
-        counts=sight.counts,
-        unreachable={} if sight.picture is None else dict(sight.picture.unreachable),
-        problem=sight.problem,
+        counts=poll.counts,
+        unreachable={} if poll.picture is None else dict(poll.picture.unreachable),
+        problem=poll.problem,
     )
 
 
-async def list_finished(coordinator: Coordinator, sight: Sight, wanted: Wanted) -> Transactions:
-    """A page of what has ended, the newest first, as far as the log keeps it.
+async def list_finished(coordinator: Coordinator, poll: Sight, query: Wanted) -> Transactions:
+    """Return a page of the finished transactions that the log retains, newest first.
 
-    Where a filter leaves little it may hold few, or none, and be continued all the same.
+    With a selective filter, a page may be short or empty and still have a continuation.
     """
-    engine, limit = coordinator.engine(), min(max(wanted.limit, 1), LIMIT_MOST)
-    configured = {each.name for each in coordinator.participants}
-    alive = {} if sight.picture is None else sight.picture.members
-    before = TransactionId(str(wanted.after)) if wanted.after else None
+    engine, limit = coordinator.engine(), min(max(query.limit, 1), LIMIT_MOST)
+    configured = {item.name for item in coordinator.participants}
+    alive = {} if poll.picture is None else poll.picture.members
+    before = TransactionId(str(query.after)) if query.after else None
     page: list[View] = []
-    read, after = 0, None
+    scanned, after = 0, None
     async for record in newest_first(engine.log, before):
-        if read == READ_MOST or len(page) == limit:
+        if scanned == READ_MOST or len(page) == limit:
             break
-        read, after = read + 1, record.transaction
-        page += wanted.select(Sight(views=[view_of_record(record, configured, alive)]))
+        scanned, after = scanned + 1, record.transaction
+        page += query.select(Sight(views=[view_of_record(record, configured, alive)]))
     else:
         after = None
     return Transactions(
-        transactions=[listed(each) for each in page],
+        transactions=[listed(item) for item in page],
         matching=None,
         after=after,
-        counts=sight.counts,
+        counts=poll.counts,
         unreachable={},
-        problem=sight.problem,
+        problem=poll.problem,
     )
 
 
 def listed(view: View) -> Listed:
-    """One line of the list."""
+    """Convert a transaction view to a list item."""
     return Listed(**_line(view), branches=view.branches)
 
 
@@ -125,84 +125,89 @@ def _line(view: View) -> dict[str, Any]:
 
 
 def read_id(text: str) -> TransactionId:
-    """The id in an address; a `Problem` for what is none."""
+    """Parse a transaction id from a URL path; raise a 404 problem if it is malformed."""
     try:
         return parse_id(text)
     except ConfigurationError as error:
         raise Problem(404, str(error), "look for it in the list of transactions") from error
 
 
-async def show_transaction(coordinator: Coordinator, watcher: Watcher, text: str) -> Transaction:
-    """Everything about one: what the log says, and what each resource holds at this moment."""
+async def show_transaction(coordinator: Coordinator, poller: Watcher, text: str) -> Transaction:
+    """Return a transaction's log record and the current state of each of its branches."""
     transaction = read_id(text)
-    found = await examine(coordinator, transaction)
-    if found.shown is None:
+    lookup = await examine(coordinator, transaction)
+    if lookup.shown is None:
         raise Problem(
             404,
-            f"there is no transaction {transaction}: {why_none(found.status)}",
+            f"there is no transaction {transaction}: {why_none(lookup.status)}",
             "look for it in the list of transactions, or in the log records of its service",
         )
-    seen = coordinator.latest_round
-    tries = Tries() if seen is None else seen.tries.get(transaction, Tries())
-    return _put_together(found.shown, found.picture.unreachable, tries, watcher)
+    latest_round = coordinator.latest_round
+    tries = Tries() if latest_round is None else latest_round.tries.get(transaction, Tries())
+    return _put_together(lookup.shown, lookup.picture.unreachable, tries, poller)
 
 
 def _put_together(
-    shown: Shown, unreachable: Mapping[str, str], tries: Tries, watcher: Watcher
+    detail: Shown, unreachable: Mapping[str, str], tries: Tries, poller: Watcher
 ) -> Transaction:
-    view, waiting = shown.view, shown.answers.waiting
+    view, waiting = detail.view, detail.answers.waiting
     branches = [
-        Branch(**msgspec.structs.asdict(each), last_error=_last_error(each.participant, tries))
-        for each in shown.branches
+        Branch(**msgspec.structs.asdict(item), last_error=_last_error(item.participant, tries))
+        for item in detail.branches
     ]
-    said = [
-        Moment(each.given_ms, f"{each.verdict or 'acknowledged'}: {each.reason}", each.by)
-        for each in shown.words
+    decision_events = [
+        Moment(item.given_ms, f"{item.verdict or 'acknowledged'}: {item.reason}", item.by)
+        for item in detail.words
     ]
     began = Moment(id_time_ms(view.transaction), "it began")
     return Transaction(
         **_line(view),
-        decision=shown.decision,
+        decision=detail.decision,
         branches=branches,
         blocked=waiting.waiters,
         blocked_unknown=waiting.unknown,
-        words=shown.words,
-        next=shown.next,
-        options=list(_options(shown)),
-        timeline=merged([began], watcher.chronicle.of(view.transaction), said),
+        words=detail.words,
+        next=detail.next,
+        options=list(_options(detail)),
+        timeline=merged([began], poller.chronicle.of(view.transaction), decision_events),
         tries=tries.count,
         unreachable=unreachable,
     )
 
 
 def _last_error(participant: str, tries: Tries) -> str:
-    """What was said of it when a round tried in vain, see `insist`."""
-    _, found, error = tries.why.partition(f"{participant}: ")
-    return error.partition("; ")[0] if found else ""
+    """Extract a participant's error from the last failed recovery attempt."""
+    _, matched, error = tries.why.partition(f"{participant}: ")
+    return error.partition("; ")[0] if matched else ""
 
 
-def _options(shown: Shown) -> Iterator[Option]:
-    """What the command line would offer as well, and to try again."""
-    view = shown.view
-    places = {each.branch: each.participant for each in view.branches}
-    for choice in shown.next.choices:
+def _options(detail: Shown) -> Iterator[Option]:
+    """Yield the actions that the CLI would offer, plus retry."""
+    view = detail.view
+    participants = {branch.branch: branch.participant for branch in view.branches}
+    for choice in detail.next.choices:
         if choice.verb == "forget":
-            yield Option("forget", "Acknowledge", "says that you have compared and mended them")
+            yield Option(
+                "forget", "Acknowledge", "confirms that you have compared and repaired the data"
+            )
             continue
-        place = places[choice.branch]
-        label = f"{'Commit' if choice.verb == 'commit' else 'Roll back'} in {place}"
-        explains = (
-            f"ends this branch of {place} by your word, once and for ever: compare the databases "
+        participant = participants[choice.branch]
+        label = f"{'Commit' if choice.verb == 'commit' else 'Roll back'} in {participant}"
+        explanation = (
+            f"resolves this branch on {participant} manually and irreversibly: compare the "
+            "databases "
             "first"
         )
-        asks = {"verb": choice.verb, "branch": choice.branch}
-        yield Option("resolve", label, explains, asks)
+        params = {"verb": choice.verb, "branch": choice.branch}
+        yield Option("resolve", label, explanation, params)
     if view.state is State.IN_FLIGHT and view.phase == "aborted":
-        return  # its owner hears of it in time, and nobody else has anything to end
-    owner_decides = view.state is State.IN_FLIGHT and shown.decision == "nothing"
+        return  # its owner will learn of the abort, and there is nothing to resolve
+    owner_decides = view.state is State.IN_FLIGHT and detail.decision == "nothing"
     if view.state is State.IN_DOUBT or (view.state is State.IN_FLIGHT and not owner_decides):
-        explains = "asks every branch to end as the log says, without waiting for the sweep"
-        yield Option("retry", "Try again now", explains)
+        explanation = "completes every branch according to the log, without waiting for the sweep"
+        yield Option("retry", "Retry now", explanation)
     if owner_decides:
-        explains = "proposes abort to the log and rolls back, though its owner works on it"
-        yield Option("resolve", "Abort", explains, {"verb": "abort"})
+        explanation = (
+            "proposes abort to the log and rolls back, although its owner is still running it"
+        )
+        yield Option("resolve", "Abort", explanation, {"verb": "abort"})

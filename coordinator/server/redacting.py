@@ -1,6 +1,7 @@
-"""What somebody may not see who only looks on: statements, arguments, results, texts of exceptions.
+"""Hide application data from roles below operator.
 
-They hold what users' work holds. Operators need them to find out what is wrong.
+Statements, arguments, results and exception messages may contain such data. Operators still see
+them, since they are needed for diagnosis.
 """
 
 from __future__ import annotations
@@ -17,42 +18,42 @@ HIDDEN = "shown to operators"
 
 
 @singledispatch
-def redacted(answer: object) -> object:
-    """The same answer without it."""
-    return answer
+def redacted(response: object) -> object:
+    """Return a copy of a response without application data."""
+    return response
 
 
 @redacted.register
-def _(answer: Transaction) -> Transaction:
-    return replace(answer, blocked=[replace(x, query="", note=HIDDEN) for x in answer.blocked])
+def _(response: Transaction) -> Transaction:
+    return replace(response, blocked=[replace(x, query="", note=HIDDEN) for x in response.blocked])
 
 
 @redacted.register
-def _(answer: Saga) -> Saga:
+def _(response: Saga) -> Saga:
     line = replace(
-        answer.line,
-        steps=[_step(each) for each in answer.line.steps],
-        result=None if answer.line.result is None else HIDDEN,
-        cause=_kind(answer.line.cause),
-        parked=_kind(answer.line.parked),
-        progress=None if answer.line.progress is None else HIDDEN,
-        events=[replace(each, value=HIDDEN, error="") for each in answer.line.events],
+        response.line,
+        steps=[_step(item) for item in response.line.steps],
+        result=None if response.line.result is None else HIDDEN,
+        cause=_kind(response.line.cause),
+        parked=_kind(response.line.parked),
+        progress=None if response.line.progress is None else HIDDEN,
+        events=[replace(item, value=HIDDEN, error="") for item in response.line.events],
     )
-    return replace(answer, line=line)
+    return replace(response, line=line)
 
 
 @redacted.register
-def _(answer: Sagas) -> Sagas:
-    return replace(answer, sagas=[_view(each) for each in answer.sagas])
+def _(response: Sagas) -> Sagas:
+    return replace(response, sagas=[_view(item) for item in response.sagas])
 
 
 @redacted.register
-def _(answer: Needs) -> Needs:
-    return replace(answer, needs=[_need(each) for each in answer.needs])
+def _(response: Needs) -> Needs:
+    return replace(response, needs=[_need(item) for item in response.needs])
 
 
 def _kind(text: str) -> str:
-    """What went wrong, or an exception's class, without the exception's text."""
+    """Return the kind of failure or the exception class, without the exception's message."""
     return text.partition(": ")[0].removesuffix(", last")
 
 
@@ -69,7 +70,7 @@ def _step(line: StepLine) -> StepLine:
 
 
 def _failures(work: Work) -> list[Failure]:
-    return [Failure(each.at_ms, _kind(each.error)) for each in work.failures]
+    return [Failure(item.at_ms, _kind(item.error)) for item in work.failures]
 
 
 def _view(view: SagaView) -> SagaView:
@@ -77,5 +78,5 @@ def _view(view: SagaView) -> SagaView:
     return replace(view, parked=_kind(view.parked), cause=_kind(view.cause), progress=progress)
 
 
-def _need(need: Need) -> Need:
-    return replace(need, evidence=_kind(need.evidence)) if need.page.startswith("/sagas/") else need
+def _need(item: Need) -> Need:
+    return replace(item, evidence=_kind(item.evidence)) if item.page.startswith("/sagas/") else item

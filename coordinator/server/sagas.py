@@ -1,4 +1,4 @@
-"""Answers the questions of the dashboard and of the HTTP API about sagas."""
+"""Saga queries for the HTTP API and the dashboard."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ from syncpoint.saga.timeline import Timeline
 
 LIMIT_MOST = 200
 RUNS_MOST = 2_000
-"""So many are read for one page, when a filter leaves few of them."""
+"""Maximum number of runs scanned for one page when a filter matches few of them."""
 
 
 class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Which sagas: in a state, or `parked`."""
+    """Filter on a saga's state, or `parked`."""
 
     state: str = ""
 
     def has(self, view: SagaView) -> bool:
-        """Whether the state is the one that is meant."""
+        """Return whether a saga matches the filter."""
         return not self.state or view.is_in(self.state)
 
     def check(self) -> None:
-        """A `Problem` for a state that there is not."""
+        """Raise a 400 problem if the state is unknown."""
         if self.state and self.state not in (PARKED, *State):
             raise Problem(400, f"state is {self.state!r}", f"use {PARKED}, {', '.join(State)}")
 
 
 class WantedSagas(SagaFilter, frozen=True, kw_only=True):
-    """One page of them, with `ended` ones too, as long as they are recorded.
+    """Query for up to `limit` sagas; `after` is the last run of the previous page.
 
-    `after` is the last run of the page before, `limit` how many a page has.
+    `ended` includes the finished sagas that the log retains.
     """
 
     ended: bool = False
@@ -58,7 +58,7 @@ class WantedSagas(SagaFilter, frozen=True, kw_only=True):
 
 
 async def opened(coordinator: Coordinator) -> journals.Sagas:
-    """The journals of the log that the daemon has open; a `Problem` where there are none."""
+    """Return a reader for the daemon's saga journals; raise a 404 problem if the log has none."""
     engine = coordinator.engine()
     if not isinstance(engine.log, Journal):
         kind = coordinator.log_url.partition(":")[0]
@@ -68,19 +68,19 @@ async def opened(coordinator: Coordinator) -> journals.Sagas:
     )
 
 
-async def list_sagas(coordinator: Coordinator, wanted: WantedSagas) -> Sagas:
-    """A page of those that run, go back or are parked, in the order in which they began."""
-    wanted.check()
-    found = await opened(coordinator)
-    ended = wanted.ended or wanted.state in MAY_HAVE_ENDED
-    limit = min(max(wanted.limit, 1), LIMIT_MOST)
+async def list_sagas(coordinator: Coordinator, query: WantedSagas) -> Sagas:
+    """Return a page of matching sagas in start order."""
+    query.check()
+    reader = await opened(coordinator)
+    ended = query.ended or query.state in MAY_HAVE_ENDED
+    limit = min(max(query.limit, 1), LIMIT_MOST)
     views: list[SagaView] = []
-    after = RunId(str(wanted.after)) if wanted.after else None
+    after = RunId(str(query.after)) if query.after else None
     for _ in range(RUNS_MOST // limit):
-        page = await found.journal.sagas(after, limit, unended_only=not ended)
+        page = await reader.journal.sagas(after, limit, unended_only=not ended)
         for run in page.runs:
-            view = await view_saga(found, run)
-            if wanted.has(view):
+            view = await view_saga(reader, run)
+            if query.has(view):
                 views.append(view)
             after = run.start.run
             if len(views) == limit:
@@ -92,55 +92,55 @@ async def list_sagas(coordinator: Coordinator, wanted: WantedSagas) -> Sagas:
 
 
 async def show_saga(coordinator: Coordinator, saga: str) -> Saga:
-    """Everything about one."""
-    found = await examine_saga(await opened(coordinator), saga)
-    if found is None:
+    """Return the full details of a saga."""
+    detail = await examine_saga(await opened(coordinator), saga)
+    if detail is None:
         raise Problem(
-            404, f"there is no saga {saga}", "it was never started, or has ended and is forgotten"
+            404, f"there is no saga {saga}", "it was never started, or has finished and was purged"
         )
     return Saga(
-        saga=found.run.start.saga,
-        run=found.run.start.run,
-        function=found.run.start.definition,
-        version=str(found.run.entries),
-        began_ms=found.began_ms,
-        owner_alive=found.owner_alive,
-        line=found.line,
-        options=[_option(each, found.line) for each in found.choices],
-        service=found.service.shown if found.service else "",
-        waits_for=found.waits_for,
-        parent=found.parent,
-        children=found.children,
+        saga=detail.run.start.saga,
+        run=detail.run.start.run,
+        function=detail.run.start.definition,
+        version=str(detail.run.entries),
+        began_ms=detail.began_ms,
+        owner_alive=detail.owner_alive,
+        line=detail.line,
+        options=[_option(choice, detail.line) for choice in detail.choices],
+        service=detail.service.shown if detail.service else "",
+        waits_for=detail.waits_for,
+        parent=detail.parent,
+        children=detail.children,
     )
 
 
 _OPTIONS = {
-    "resume": ("Let it go on", "lets it try again, once what was wrong is mended"),
+    "resume": ("Resume", "retries the saga once you have fixed the cause"),
     "cancel": (
-        "Ask it to go back",
-        "everything that it did is undone; it counts if the pivot has not begun",
+        "Cancel",
+        "compensates all of its steps, unless the pivot has started",
     ),
     "compensate": (
-        "Have it go back",
-        "by its journal alone; its function is not run any more",
+        "Compensate",
+        "compensates from the journal alone, without running the saga function",
     ),
     "skip": (
         "Skip a compensation",
-        "the saga no longer waits for it: undo by hand what it would have undone",
+        "the saga no longer waits for it: undo the step's effects manually",
     ),
 }
 
 
-def _option(choice: Choice, line: Timeline) -> Option:
-    label, explains = _OPTIONS[choice.verb]
+def _option(choice: Choice, timeline: Timeline) -> Option:
+    label, explanation = _OPTIONS[choice.verb]
     if not choice.step:
-        return Option(choice.verb, label, explains)
-    name = next((each.name for each in line.steps if each.step == choice.step), choice.step)
-    return Option(choice.verb, label, f"{name}: {explains}", {"step": choice.step})
+        return Option(choice.verb, label, explanation)
+    name = next((step.name for step in timeline.steps if step.step == choice.step), choice.step)
+    return Option(choice.verb, label, f"{name}: {explanation}", {"step": choice.step})
 
 
 class Lookout:
-    """Finds the sagas that only a person can help, and reads again only those that have gone on."""
+    """Tracks unfinished sagas across polls, re-reading only the journals that have grown."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -148,28 +148,29 @@ class Lookout:
 
     @property
     def standing(self) -> frozenset[tuple[RunId, int]]:
-        """The runs that have not ended, each with the length of its journal."""
+        """The unfinished runs, each with the length of its journal."""
         return frozenset((run, entries) for run, (entries, _) in self._read.items())
 
     @property
     def running(self) -> Counter[str]:
-        """How many each member runs, by the latest look."""
+        """The number of running sagas per member at the latest poll."""
         return Counter(view.owner for _, view in self._read.values() if not view.parked)
 
     async def parked(self) -> list[SagaView]:
-        """Look at all that have not ended; none where the log keeps no sagas.
+        """Refresh all unfinished sagas and return the parked ones; none if the log has no journals.
 
-        Raises `LogUnavailable`.
+        Raises:
+            LogUnavailable: The log did not respond.
         """
         engine = self._coordinator.engine()
         if not isinstance(engine.log, Journal):
             return []
-        found = journals.Sagas(with_payload_codec(engine.log, engine.payloads), {})
-        read: dict[RunId, tuple[int, SagaView]] = {}
-        async for run in every_run(found, ended_too=False):
-            known = self._read.get(run.start.run)
-            if known is None or known[0] != run.entries:
-                known = run.entries, await view_saga(found, run)
-            read[run.start.run] = known
-        self._read = read
-        return [view for _, view in read.values() if view.parked]
+        reader = journals.Sagas(with_payload_codec(engine.log, engine.payloads), {})
+        cache: dict[RunId, tuple[int, SagaView]] = {}
+        async for run in every_run(reader, ended_too=False):
+            cached = self._read.get(run.start.run)
+            if cached is None or cached[0] != run.entries:
+                cached = run.entries, await view_saga(reader, run)
+            cache[run.start.run] = cached
+        self._read = cache
+        return [view for _, view in cache.values() if view.parked]

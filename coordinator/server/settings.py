@@ -1,4 +1,4 @@
-"""What is set at the participants and the log against what is needed, asked now and then."""
+"""Cached configuration checks of the participants and the decision log."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ FRESH_SECONDS = 30.0
 
 
 class Checks:
-    """Keeps what was found for a while, since each look costs a connection everywhere."""
+    """Cache of check results; each run opens a connection to every participant and the log."""
 
-    def __init__(self, coordinator: Coordinator, watcher: Watcher) -> None:
+    def __init__(self, coordinator: Coordinator, poller: Watcher) -> None:
         self._coordinator = coordinator
-        self._watcher = watcher
+        self._watcher = poller
         self._found: Settings | None = None
         self._until = 0.0
         self._asking = asyncio.Lock()
 
     async def settings(self) -> Settings:
-        """The latest findings, with what the sweep has seen of each participant since."""
+        """Return the cached findings, combined with each participant's latest status."""
         async with self._asking:
             if self._found is None or time.monotonic() > self._until:
                 self._found = await self._ask()
                 self._until = time.monotonic() + FRESH_SECONDS
-            found = self._found
-        seen = {
-            each.participant: each for each in participants(self._coordinator, self._watcher.sight)
+            cached = self._found
+        statuses = {
+            item.participant: item for item in participants(self._coordinator, self._watcher.sight)
         }
         return Settings(
-            checked_ms=found.checked_ms,
-            must_change=found.must_change,
-            notes=found.notes,
+            checked_ms=cached.checked_ms,
+            must_change=cached.must_change,
+            notes=cached.notes,
             checked=[
-                Checked(name=each.name, findings=each.findings, participant=seen.get(each.name))
-                for each in found.checked
+                Checked(name=item.name, findings=item.findings, participant=statuses.get(item.name))
+                for item in cached.checked
             ],
         )
 
@@ -53,7 +53,7 @@ class Checks:
             must_change=report.count(Level.MUST_CHANGE),
             notes=report.count(Level.NOTE),
             checked=[
-                Checked(name=each.name, findings=each.findings)
-                for each in (report.log, *report.participants)
+                Checked(name=item.name, findings=item.findings)
+                for item in (report.log, *report.participants)
             ],
         )

@@ -1,8 +1,8 @@
-"""Looks at everything again and again, once for all who want to know.
+"""Poll cluster state once on behalf of all clients.
 
-Pages, the API and event streams read the latest sight, so that fifty browsers cost the databases
-and the log as much as one. A look that takes long is followed by a longer pause. While nobody
-watches, only what the members have counted is noted.
+Pages, the API and event streams read the latest poll result, so the load on the databases and the
+log does not grow with the number of clients. An expensive poll is followed by a longer delay. While
+there are no clients, only the members' counters are sampled.
 """
 
 from __future__ import annotations
@@ -35,31 +35,34 @@ logger = logging.getLogger("syncpoint.server")
 
 PAUSE_SECONDS = 0.5
 BUSY_SHARE = 0.5
-"""The most of its time that the daemon spends on looking."""
+"""Maximum fraction of time that the daemon spends polling."""
 WATCHED_SECONDS = 20.0
-"""So long after a request somebody counts as watching."""
+"""How long polling continues after the last request."""
 RESTING_SECONDS = 10.0
-"""Between two notes of what the members have counted, while nobody watches."""
+"""Interval between counter samples while there are no clients."""
 FIRST_LOOK_SECONDS_MOST = 5.0
-"""So long a request waits for a new sight, before it gets the former one."""
+"""How long a request waits for a fresh poll before it gets the previous result."""
 CHANGES_MOST = 100
 COMPARED_AT_ONCE = 2_000
 ASKED_MOST = 20
-"""Of so many that have ended the log is asked how, at each look."""
+"""Maximum number of finished transactions whose outcome is read from the log per poll."""
 
 _OUTCOMES = {Status.COMMITTED: Outcome.COMMITTED, Status.ABORTED: Outcome.ABORTED}
 
 
 Pair = tuple[View | None, View | None]
-"""A transaction as it was shown and as it is; None where it was not, or is not any more."""
+"""A transaction's previous and current view; None where it is absent."""
 
 
 class Sight(msgspec.Struct, frozen=True, dict=True):
-    """What the latest look has shown; `number` grows whenever something has changed.
+    """Cluster state from the latest poll. `number` increases whenever something changes.
 
-    `problem` is why the look failed, and then the rest is what was seen before it. `views` are in
-    the order of their ids, the oldest first, without those that are only `passing`. `left` counts
-    by participant those in doubt with a branch to be ended there, `sagas` by member those it runs.
+    Attributes:
+        views: Transactions in id order (oldest first), excluding the `transient` ones.
+        in_doubt_counts: For each participant, the in-doubt transactions with an unresolved branch
+            there.
+        sagas: The number of running sagas per member.
+        problem: Why the poll failed, in which case the other fields are from an earlier poll.
     """
 
     number: int = 0
@@ -73,37 +76,37 @@ class Sight(msgspec.Struct, frozen=True, dict=True):
     sagas: Counter[str] = msgspec.field(default_factory=Counter)
     changes: Sequence[Change] = ()
     changed: int = 0
-    problem: str = "it has not looked yet"
+    problem: str = "the first poll has not completed yet"
 
-    def oldest(self, state: State, most: int) -> list[View]:
-        """So many of those in a state, or all."""
-        found = (each for each in self.views if each.state is state)
-        return list(islice(found, min(most, self.counts[state])))
+    def oldest(self, state: State, limit: int) -> list[View]:
+        """Return up to `limit` of the oldest transactions in a state."""
+        matching = (view for view in self.views if view.state is state)
+        return list(islice(matching, min(limit, self.counts[state])))
 
     @property
     def oldest_in_doubt(self) -> View | None:
-        """The one that has been in doubt for longest, as far as its id tells."""
+        """The in-doubt transaction with the oldest id."""
         return next(iter(self.oldest(State.IN_DOUBT, 1)), None)
 
     @cached_property
     def by_participant(self) -> Mapping[str, Sequence[View]]:
-        """Those that have a branch there; worked out once for all who look at the same sight."""
-        found: dict[str, list[View]] = {}
+        """Transactions indexed by participant, computed once per poll."""
+        index: dict[str, list[View]] = {}
         for view in self.views:
-            for name in {each.participant for each in view.branches}:
-                found.setdefault(name, []).append(view)
-        return found
+            for name in {branch.participant for branch in view.branches}:
+                index.setdefault(name, []).append(view)
+        return index
 
     def oldest_left(self, participant: str) -> View | None:
-        """The oldest one of those that `left` counts there."""
+        """Return the oldest in-doubt transaction with an unresolved branch at a participant."""
         if not self.left[participant]:
             return None
-        return next((each for each in self.views if participant in each.left_at), None)
+        return next((view for view in self.views if participant in view.left_at), None)
 
     @cached_property
     def event(self) -> bytes:
-        """What every stream tells of it, as a server-sent event."""
-        news = News(
+        """The changes of this poll, encoded as a server-sent event."""
+        change_event = News(
             number=self.number,
             at_ms=self.at_ms,
             counts=self.counts,
@@ -111,11 +114,14 @@ class Sight(msgspec.Struct, frozen=True, dict=True):
             changes=self.changes,
             problem=self.problem,
         )
-        return b"id: %d\nevent: changed\ndata: %s\n\n" % (self.number, msgspec.json.encode(news))
+        return b"id: %d\nevent: changed\ndata: %s\n\n" % (
+            self.number,
+            msgspec.json.encode(change_event),
+        )
 
 
 class Watcher:
-    """Of one daemon; `run` is its life."""
+    """A daemon's background poller. It is active while `run` is running."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self.sight = Sight()
@@ -127,37 +133,39 @@ class Watcher:
         self._closing = False
         self._again = asyncio.Event()
         self._wanted = float("-inf")
-        """When somebody asked last."""
+        """Monotonic time of the last request."""
         self._streams = 0
         self._is_resting = False
-        """Nobody watches, so the sight grows old."""
+        """True while there are no clients, so that `latest` is going stale."""
 
     async def run(self) -> None:
-        """Look until cancelled; what goes wrong is shown as the sight's problem."""
-        ours = logging.getLogger("syncpoint")
-        ours.addHandler(self.chronicle)
+        """Poll until cancelled. Failures are reported in the poll result's `problem`."""
+        root_logger = logging.getLogger("syncpoint")
+        root_logger.addHandler(self.chronicle)
         try:
             await self._keep_looking()
         finally:
-            ours.removeHandler(self.chronicle)
+            root_logger.removeHandler(self.chronicle)
 
     async def _keep_looking(self) -> None:
         while True:
-            began = time.thread_time()
+            started = time.thread_time()
             try:
-                sight = await self._look()
+                result = await self._look()
             except (LogUnavailable, TransactionError) as error:
-                sight = self._failed(one_line(error))
+                result = self._failed(one_line(error))
             except Exception as error:
                 message = "the dashboard could not be brought up to date"
                 log_event(logger, logging.ERROR, "look-failed", message, exc_info=error)
-                sight = self._failed(f"{type(error).__name__}: see the log of the daemon")
+                result = self._failed(f"{type(error).__name__}: see the log of the daemon")
             async with self._news:
-                self.sight, self._is_resting = sight, False
+                self.sight, self._is_resting = result, False
                 self._news.notify_all()
             self._again.clear()
-            took = time.thread_time() - began
-            while not await self._is_called(max(PAUSE_SECONDS, took / BUSY_SHARE - took)):
+            cpu_seconds = time.thread_time() - started
+            while not await self._is_called(
+                max(PAUSE_SECONDS, cpu_seconds / BUSY_SHARE - cpu_seconds)
+            ):
                 if self._streams or time.monotonic() - self._wanted < WATCHED_SECONDS:
                     break
                 self._is_resting = True
@@ -165,20 +173,20 @@ class Watcher:
                     await self._note_counts()
 
     async def _is_called(self, seconds: float) -> bool:
-        """Wait so long; True if somebody wants a new sight before that."""
+        """Wait up to `seconds`; return True if a new poll was requested."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._again.wait()
         return self._again.is_set()
 
     async def _note_counts(self) -> None:
-        with contextlib.suppress(TransactionError):  # the next look tells of it
+        with contextlib.suppress(TransactionError):  # the next poll reports it
             members = await self._coordinator.engine().alive()
-            swept = self._coordinator.latest_round
-            self.history.add(members, len(swept.in_doubt) if swept else 0, now_ms())
+            latest_round = self._coordinator.latest_round
+            self.history.add(members, len(latest_round.in_doubt) if latest_round else 0, now_ms())
 
     async def watch(self) -> None:
-        """Somebody is about to read the sight: see that it is one of now."""
+        """Record client activity and, if polling was idle, wait for a fresh result."""
         self._wanted = time.monotonic()
         if self._is_resting:
             self._again.set()
@@ -187,68 +195,68 @@ class Watcher:
                     await self._news.wait_for(lambda: not self._is_resting or self._closing)
 
     def hurry(self) -> None:
-        """Somebody has changed something: look again at once."""
+        """Request an immediate poll, because something has changed."""
         self._again.set()
 
     async def close(self) -> None:
-        """End every stream."""
+        """End all event streams."""
         async with self._news:
             self._closing = True
             self._news.notify_all()
 
-    async def news(self, pause: float) -> AsyncIterator[Sight | None]:
-        """The sight, and each later one that shows a change; None after a pause without any."""
-        seen = -1
+    async def news(self, keepalive: float) -> AsyncIterator[Sight | None]:
+        """Yield the current result, then each change, or None after `keepalive` idle seconds."""
+        last_number = -1
         self._streams += 1
         try:
             await self.watch()
             while not self._closing:
                 try:
-                    async with asyncio.timeout(pause), self._news:
-                        while self.sight.number == seen and not self._closing:
+                    async with asyncio.timeout(keepalive), self._news:
+                        while self.sight.number == last_number and not self._closing:
                             await self._news.wait()
                 except TimeoutError:
                     yield None
                     continue
                 if not self._closing:
-                    sight = self.sight
-                    seen = sight.number
-                    yield sight
+                    result = self.sight
+                    last_number = result.number
+                    yield result
         finally:
             self._streams -= 1
 
     def _failed(self, problem: str) -> Sight:
-        former = self.sight
-        if former.problem == problem:
-            return former
-        number = former.number + 1
+        previous = self.sight
+        if previous.problem == problem:
+            return previous
+        number = previous.number + 1
         return msgspec.structs.replace(
-            former, number=number, problem=problem, changes=(), changed=0
+            previous, number=number, problem=problem, changes=(), changed=0
         )
 
     async def _look(self) -> Sight:
-        former = self.sight
-        picture = await look(self._coordinator, former=former.picture)
+        previous = self.sight
+        snapshot = await look(self._coordinator, former=previous.picture)
         at_ms = now_ms()
-        views, passing = _without_passing(picture.views, at_ms)
+        views, transient = _without_passing(snapshot.views, at_ms)
         sagas = self._sagas.standing
         parked = await self._sagas.parked()
-        pairs = await _differences(former.views, views, picture.news | former.passing)
-        counts, left = _counted(former, pairs)
-        self.history.add(picture.members, counts[State.IN_DOUBT], at_ms)
+        pairs = await _differences(previous.views, views, snapshot.news | previous.passing)
+        counts, in_doubt_counts = _counted(previous, pairs)
+        self.history.add(snapshot.members, counts[State.IN_DOUBT], at_ms)
         same = (
-            not (pairs or former.problem)
+            not (pairs or previous.problem)
             and sagas == self._sagas.standing
-            and _around(former.picture) == _around(picture)
+            and _around(previous.picture) == _around(snapshot)
         )
         return Sight(
-            number=former.number + (not same),
+            number=previous.number + (not same),
             at_ms=at_ms,
-            picture=picture,
+            picture=snapshot,
             views=views,
-            passing=passing,
+            passing=transient,
             counts=counts,
-            left=left,
+            left=in_doubt_counts,
             parked=parked,
             sagas=self._sagas.running,
             changes=(await self._note(pairs, at_ms))[-CHANGES_MOST:],
@@ -257,17 +265,26 @@ class Watcher:
         )
 
     async def _note(self, pairs: Sequence[Pair], at_ms: int) -> list[Change]:
-        """Keep what has changed for the timelines, and tell it for the streams."""
-        ended = [was.transaction for was, view in pairs if was is not None and view is None]
-        asked = ended[:ASKED_MOST]
-        found = await asyncio.gather(*(self._coordinator.status(each) for each in asked))
-        outcomes = {each: _OUTCOMES.get(status) for each, status in zip(asked, found, strict=True)}
+        """Add changes to the timelines and return them for the event streams."""
+        ended = [
+            old_view.transaction
+            for old_view, view in pairs
+            if old_view is not None and view is None
+        ]
+        queried = ended[:ASKED_MOST]
+        statuses = await asyncio.gather(
+            *(self._coordinator.status(transaction_id) for transaction_id in queried)
+        )
+        outcomes = {
+            transaction_id: _OUTCOMES.get(status)
+            for transaction_id, status in zip(queried, statuses, strict=True)
+        }
         for transaction in ended:
             self.chronicle.ended(transaction, at_ms, outcomes.get(transaction))
-        changes = [Change(each, State.FINISHED, "ended") for each in ended]
-        for was, view in pairs:
+        changes = [Change(transaction_id, State.FINISHED, "ended") for transaction_id in ended]
+        for old_view, view in pairs:
             if view is not None:
-                self.chronicle.compare(was, view, at_ms)
+                self.chronicle.compare(old_view, view, at_ms)
                 changes.append(Change(view.transaction, view.state, view.phase))
         return changes
 
@@ -275,44 +292,44 @@ class Watcher:
 def _without_passing(
     views: Sequence[View], at_ms: int
 ) -> tuple[Sequence[View], Set[TransactionId]]:
-    """What is shown, and what is not: only the youngest can be passing."""
+    """Split off transient transactions; only the most recent ones can be transient."""
     first = position_of(views, id_floor(at_ms - int(PUBLISHED_AFTER_SECONDS * 1000)))
-    passing = {each.transaction for each in views[first:] if each.is_passing}
-    lasting = [each for each in views[first:] if each.transaction not in passing]
-    return [*views[:first], *lasting], passing
+    transient = {view.transaction for view in views[first:] if view.is_passing}
+    retained = [view for view in views[first:] if view.transaction not in transient]
+    return [*views[:first], *retained], transient
 
 
 async def _differences(
-    before: Sequence[View], now: Sequence[View], news: Set[TransactionId]
+    before: Sequence[View], now: Sequence[View], changed_ids: Set[TransactionId]
 ) -> list[Pair]:
-    """Those that stand differently, as they were and as they are, the oldest first."""
-    found = []
-    for number, transaction in enumerate(sorted(news), 1):
+    """Return the old and new view of each transaction whose state changed, oldest first."""
+    changes = []
+    for number, transaction in enumerate(sorted(changed_ids), 1):
         if number % COMPARED_AT_ONCE == 0:
             await asyncio.sleep(0)
-        was, view = find(before, transaction), find(now, transaction)
-        if (was and was.standing) != (view and view.standing):
-            found.append((was, view))
-    return found
+        old_view, view = find(before, transaction), find(now, transaction)
+        if (old_view and old_view.standing) != (view and view.standing):
+            changes.append((old_view, view))
+    return changes
 
 
-def _counted(former: Sight, pairs: Sequence[Pair]) -> tuple[dict[State, int], Counter[str]]:
-    """`Sight.counts` and `Sight.left` after these differences."""
-    counts, left = dict(former.counts), Counter(former.left)
-    for was, view in pairs:
-        for each, more in ((was, -1), (view, 1)):
-            if each is not None:
-                counts[each.state] += more
-                left.update(dict.fromkeys(each.left_at, more))
-    return counts, left
+def _counted(previous: Sight, pairs: Sequence[Pair]) -> tuple[dict[State, int], Counter[str]]:
+    """Apply changes to the previous counts by state and by participant."""
+    counts, in_doubt_counts = dict(previous.counts), Counter(previous.left)
+    for old_view, view in pairs:
+        for counted, delta in ((old_view, -1), (view, 1)):
+            if counted is not None:
+                counts[counted.state] += delta
+                in_doubt_counts.update(dict.fromkeys(counted.left_at, delta))
+    return counts, in_doubt_counts
 
 
-def _around(picture: Picture | None) -> object:
-    """What matters to those who look, beside the transactions."""
-    if picture is None:
+def _around(snapshot: Picture | None) -> object:
+    """Return the state other than transactions whose change clients must be notified of."""
+    if snapshot is None:
         return None
     members = {
-        member: (beat.obeys, beat.working if beat.obeys.drains else 0)
-        for member, beat in picture.members.items()
+        member: (heartbeat.obeys, heartbeat.working if heartbeat.obeys.drains else 0)
+        for member, heartbeat in snapshot.members.items()
     }
-    return members, dict(picture.unreachable), set(picture.incidents), picture.server_incidents
+    return members, dict(snapshot.unreachable), set(snapshot.incidents), snapshot.server_incidents

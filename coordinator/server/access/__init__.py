@@ -1,17 +1,16 @@
-"""Who may do what in the daemon.
+"""Authentication, authorization and request limits for the daemon.
 
-Every route says the role that it needs, and `guard` lets nobody else pass:
+Every route declares the role that it requires:
 
     route("/api/v1/transactions/{id}/resolve", resolve, methods=["POST"], role=Role.RESOLVER)
-    route("/healthz", alive, role=None)  # open to everybody
+    route("/healthz", alive, role=None)  # no authentication
 
-An endpoint asks `principal_of(request)` who it is. What changes something is done inside
-`audit.action(principal, "resolve", target=id, reason=reason)`, so that it is written down before it
-takes effect. Every form of a page has a hidden field `csrf` with `csrf_of(request)`; htmx sends the
-same in the header `X-CSRF-Token`. What goes wrong is raised as a `Problem`: it becomes a problem of
-RFC 9457 on the API, and a page elsewhere.
+An endpoint gets its caller from `require_principal(request)`. It makes changes inside
+`audit.action(principal, "resolve", target=id, reason=reason)`, so that they are audited before they
+take effect. Every form has a hidden `csrf` field containing `get_csrf_token(request)`; htmx sends
+the same value in the `X-CSRF-Token` header. Errors are raised as `HTTPProblem`, which becomes an
+RFC 9457 response on the API and an error page elsewhere.
 
-`tokens` and `sessions` are how people and programs show who they are, `folder` is where that is
-kept, `login` the pages to come in and to leave, `limits` and `hosts` keep out what is no honest
-request.
+`tokens` and `sessions` implement credentials, `state_dir` stores them, and `login` has the login
+and logout pages. `middleware` applies `limits`, `hosts` and `csrf` to every request.
 """

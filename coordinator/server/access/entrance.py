@@ -1,4 +1,4 @@
-"""Who comes in: with a token in the request, with the cookie of a session, or by a link once."""
+"""Authentication by bearer token, session cookie or one-time login link."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TOLD_MOST = 10
 
 
 class Visitor(msgspec.Struct, frozen=True):
-    """Somebody whose token stands; `session` is None for who has sent the token itself."""
+    """A client with a valid token. `session` is None if it sent the token itself."""
 
     token: Token
     session: Session | None
@@ -53,16 +53,16 @@ class _Link(msgspec.Struct, frozen=True):
 
 
 class Entrance:
-    """That of one daemon.
+    """Authenticates and rate-limits the clients of one daemon.
 
-    `loopback` tells that only this machine can reach it, `secure` that browsers come by TLS, and
-    `hosts` are the names under which it answers beside those of this machine. The others are as in
-    `Serve`.
+    `loopback` means that only this machine can reach the daemon, and `secure` that browsers connect
+    over TLS. `hosts` are the accepted host names in addition to loopback. The other parameters are
+    the `[serve]` settings of the same name.
     """
 
     def __init__(
         self,
-        folder: AccessFolder,
+        state_dir: AccessFolder,
         *,
         loopback: bool = True,
         secure: bool = False,
@@ -73,9 +73,9 @@ class Entrance:
         open_lra: bool = False,
         per_second: float = 100.0,
     ) -> None:
-        folder.make()
-        folder.tokens.all()  # tokens that cannot be read are told at the start
-        self.folder = folder
+        state_dir.make()
+        state_dir.tokens.all()  # fail at startup if the token file is unreadable
+        self.folder = state_dir
         self.loopback = loopback
         self.secure = secure or bool(hosts)
         self.authorities = frozenset(filter(None, map(authority_of, hosts)))
@@ -84,43 +84,43 @@ class Entrance:
         self.path = path
         self.open_metrics = open_metrics
         self.open_lra = open_lra
-        key = folder.key()
+        key = state_dir.key()
         self.cookie = _cookie_name(key, secure=self.secure, path=path)
-        self.sessions = Sessions(key, folder.tokens, folder.path / "ended")
+        self.sessions = Sessions(key, state_dir.tokens, state_dir.path / "ended")
         self._rates = Rates(per_second)
         self._failures = Failures()
         self._link: _Link | None = None
         self._told: set[str] = set()
 
-    def count(self, visitor: str) -> None:
-        """Count a request of a visitor; raises `Problem` if there are too many."""
-        if wait := self._rates.wait(visitor):
+    def count(self, client: str) -> None:
+        """Count a client's request; raise a 429 problem if it exceeds the rate limit."""
+        if wait := self._rates.wait(client):
             headers = {"Retry-After": str(int(wait) + 1)}
             raise Problem(429, "too many requests", _ASK_LESS, headers=headers)
 
     def address_of(self, peer: str, headers: Headers) -> str:
-        """Where a request has set out; a proxy that the settings do not name is told of once."""
+        """Return a request's originating address, warning once about each untrusted proxy."""
         may_be_proxy = peer not in self._told and len(self._told) < TOLD_MOST and is_near(peer)
         if (
             may_be_proxy
-            and any(each in headers for each in HEADERS)
+            and any(header in headers for header in HEADERS)
             and not self.proxies.name(peer)
         ):
             self._told.add(peer)
             message = (
-                "a proxy at %s says for whom it asks, and is not believed, so all its visitors "
-                "share one limit of requests: name it as `proxies` of the table [serve]"
+                "ignoring forwarding headers from the untrusted proxy at %s, so all its clients "
+                "share one rate limit: add it to `proxies` of the table [serve]"
             )
             log_event(logger, logging.WARNING, "unnamed-proxy", message, peer, address=peer)
         return self.proxies.visitor(peer, headers)
 
     def recognise(self, headers: Headers, *, cookies: bool) -> Visitor | None:
-        """Who sends this, or None for somebody who does not say.
+        """Return the client that sent a request, or None if it is anonymous.
 
-        A token or a cookie that does not stand counts as none: what is open to all is open with it
-        too, and elsewhere `refuse` says what is wrong.
+        Invalid credentials count as none, so anonymous routes still work with them. On other
+        routes, `reject_invalid_credentials` reports the error.
         """
-        with suppress(ConfigurationError):  # the tokens cannot be read
+        with suppress(ConfigurationError):  # the token file is unreadable
             if (text := token_in(headers)) is not None:
                 token = self.folder.tokens.find(text)
                 return None if token is None else Visitor(token, None)
@@ -130,7 +130,7 @@ class Entrance:
         return None
 
     async def refuse(self, headers: Headers, address: str, *, cookies: bool) -> None:
-        """Raise `Problem` for a token that does not stand, after a while, and for what is none."""
+        """Raise a 401 problem for an invalid token (after a delay) or a foreign `Authorization`."""
         if (text := token_in(headers)) is not None:
             await self.check(text, address)
         elif "authorization" in headers and not cookies:
@@ -141,37 +141,39 @@ class Entrance:
                 headers={"WWW-Authenticate": "Bearer"},
             )
 
-    def stands(self, visitor: Visitor) -> bool:
-        """Whether somebody who came in would still be let in."""
-        if visitor.session is None:
-            return self.folder.tokens.get(visitor.token.id) is not None
-        return self.sessions.read(visitor.session.cookie) is not None
+    def stands(self, client: Visitor) -> bool:
+        """Return whether a client's token or session is still valid."""
+        if client.session is None:
+            return self.folder.tokens.get(client.token.id) is not None
+        return self.sessions.read(client.session.cookie) is not None
 
     async def check(self, text: str, address: str) -> Token:
-        """The token of this text; raises `Problem` for one that does not stand, after a while."""
+        """Return the token for `text`; if it is invalid, raise a 401 problem after a delay."""
         token = self.folder.tokens.find(text)
         if token is None:
             await self._refuse(address, "this token is wrong, has expired or was revoked")
         return token
 
-    async def _refuse(self, address: str, why: str) -> NoReturn:
+    async def _refuse(self, address: str, reason: str) -> NoReturn:
         wait = self._failures.wait(address)
         message = "a login from %s was refused: %s"
-        log_event(logger, logging.WARNING, "login-refused", message, address, why, address=address)
+        log_event(
+            logger, logging.WARNING, "login-refused", message, address, reason, address=address
+        )
         await asyncio.sleep(wait)
-        raise Problem(401, why, _SEND_TOKEN, headers={"WWW-Authenticate": "Bearer"})
+        raise Problem(401, reason, _SEND_TOKEN, headers={"WWW-Authenticate": "Bearer"})
 
     def link_once(self, by: Principal) -> str:
-        """A path that lets in whoever opens it first, as `by`, within ten minutes."""
+        """Return a path that logs in its first visitor as `by`, valid for ten minutes."""
         code = secrets.token_urlsafe(32)
         self._link = _Link(digest(code), time.monotonic() + LINK_SECONDS, by)
         return f"{self.path}/login?once={code}"
 
     async def use_link(self, code: str, address: str) -> Token:
-        """A token for who has opened the link; raises `Problem` if it was used, or is over."""
+        """Exchange a login link's code for a token; raise a 401 problem if used or expired."""
         link = self._link
-        known = link is not None and hmac.compare_digest(link.digest, digest(code))
-        if link is None or not known or time.monotonic() > link.until:
+        matches = link is not None and hmac.compare_digest(link.digest, digest(code))
+        if link is None or not matches or time.monotonic() > link.until:
             await self._refuse(address, "this link has expired: it works once, within ten minutes")
         self._link = None
         name = re.sub(r"[^\w.@+-]", "-", link.by.name)[:64]
@@ -181,10 +183,10 @@ class Entrance:
 
 
 def token_in(headers: Headers) -> str | None:
-    """The token that a program shows, or what is meant to be one.
+    """Return the bearer token if it has Syncpoint's prefix; it is not verified here.
 
-    A login of a proxy in between, which it has passed on, says nothing here. Browsers repeat that
-    for pages elsewhere too, so it must not count as a will.
+    Credentials that a proxy passes on are ignored. Browsers also attach those to cross-site
+    requests, so they do not prove the user's intent.
     """
     scheme, _, text = headers.get("authorization", "").partition(" ")
     text = text.strip()
@@ -192,10 +194,10 @@ def token_in(headers: Headers) -> str | None:
 
 
 def _cookie_name(key: bytes, *, secure: bool, path: str) -> str:
-    """One for all daemons that share a folder, whose sessions count everywhere, and for no other.
+    """Return a cookie name that is unique to the daemons that share a state directory.
 
-    Browsers share cookies between the ports of a name. The prefixes have them refuse one that came
-    without TLS, or from another name.
+    Browsers share cookies between the ports of a host. The prefixes make them reject a cookie set
+    without TLS or by another host.
     """
     prefix = "" if not secure else "__Secure-" if path else "__Host-"
     return f"{prefix}syncpoint-{hmac.new(key, b'cookie', hashlib.sha256).hexdigest()[:8]}"
@@ -203,6 +205,6 @@ def _cookie_name(key: bytes, *, secure: bool, path: str) -> str:
 
 _SEND_TOKEN = "send `Authorization: Bearer TOKEN`, with one from `syncpoint token create`"
 _ASK_LESS = (
-    "ask less often, or with a token of your own; visitors of a proxy share a limit unless "
-    "`proxies` of the table [serve] names it"
+    "send fewer requests, or use your own token; clients behind a proxy share a limit unless it "
+    "is in `proxies` of the table [serve]"
 )

@@ -1,7 +1,7 @@
-"""The folder with what the daemon keeps beside the decision log: tokens, sessions, the audit log.
+"""The daemon's state directory: tokens, sessions and the audit log.
 
-Whoever may write in it may do everything, as whoever may write the decision log. Daemons of one
-machine that work on the same log share it.
+Write access to it gives full control, as does write access to the decision log. Daemons on one
+machine that use the same log share it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SESSION_KEY = "session.key"
 
 
 class AccessFolder:
-    """The folder; made when something is first written to it."""
+    """The daemon's state directory, created on the first write."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -29,37 +29,41 @@ class AccessFolder:
         self.audit = Audit(path / "audit.jsonl")
 
     def make(self) -> None:
-        """Make it, for this user alone. Raises `ConfigurationError` if others may write in it."""
+        """Create the directory with mode 0700; raise `ConfigurationError` if others can write to
+        it.
+        """
         try:
             self.path.mkdir(mode=0o700, exist_ok=True)
-            found = self.path.stat()
+            dir_stat = self.path.stat()
         except OSError as error:
             raise ConfigurationError(
-                f"the folder {self.path} for tokens and the audit log cannot be made: "
-                f"{error.strerror}: name another as `folder` of the table [serve]"
+                f"the directory {self.path} for tokens and the audit log cannot be created: "
+                f"{error.strerror}: set another as `folder` of the table [serve]"
             ) from error
-        if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        if dir_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise ConfigurationError(
                 f"other users may write in {self.path}, and could give themselves access: `chmod "
                 f"go-w {self.path}`"
             )
 
     def create_token(self, by: Principal, name: str, role: Role, days: float) -> tuple[Token, str]:
-        """As `Tokens.create`, and written down before."""
+        """Create a token, recording the action in the audit log first."""
         self.make()
         with self.audit.action_here(by, "create token", f"{name}, {role}, for {days:g} days"):
             return self.tokens.create(name, role, days)
 
     def revoke_token(self, by: Principal, name_or_id: str) -> list[Token]:
-        """As `Tokens.revoke`, and written down before."""
+        """Revoke tokens by name or id, recording the action in the audit log first."""
         self.make()
         with self.audit.action_here(by, "revoke token", name_or_id):
             return self.tokens.revoke(name_or_id)
 
     def key(self) -> bytes:
-        """What sessions are signed with; drawn at the first call, and kept over restarts."""
+        """Return the key that signs sessions, generating and storing it on first use."""
         path = self.path / SESSION_KEY
         with one_at_a_time(self.path / "lock"):
-            if not path.exists() or path.stat().st_size == 0:  # with no key anybody can sign
+            if (
+                not path.exists() or path.stat().st_size == 0
+            ):  # an empty key would allow forged cookies
                 replace_file(path, secrets.token_bytes(KEY_BYTES))
             return path.read_bytes()

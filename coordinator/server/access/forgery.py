@@ -1,4 +1,4 @@
-"""Requests that another page has a browser send: their cookie is real and their will is not."""
+"""Protection against cross-site request forgery (CSRF)."""
 
 from __future__ import annotations
 
@@ -19,57 +19,62 @@ SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def csrf_of(request: Request) -> str:
-    """What every form has in its field `csrf`, or htmx in the header `X-CSRF-Token`.
+    """Return the token for the `csrf` form field or the `X-CSRF-Token` header.
 
-    Empty for who came without a session: nobody can forge what he sends.
+    It is empty without a session, since such requests cannot be forged.
     """
-    found: str = request.scope["state"].get("csrf", "")
-    return found
+    token: str = request.scope["state"].get("csrf", "")
+    return token
 
 
 async def form_of(request: Request) -> dict[str, str]:
-    """The fields of a form as browsers send it; of a repeated one the last."""
+    """Parse a URL-encoded form. For a repeated field, the last value wins."""
     body = (await request.body()).decode("utf-8", "replace")
     return dict(parse_qsl(body, keep_blank_values=True))
 
 
 def refuse_other_origin(method: str, headers: Headers, known: Collection[str]) -> None:
-    """Raises `Problem` for a request that a page elsewhere has a browser send.
+    """Raise `HTTPProblem` for an unsafe cross-origin request.
 
-    Browsers say whether the page is of the origin that they ask, and no proxy in between changes
-    that. Old ones, and all of them without TLS, only name the page. So its address is compared with
-    `Host`, which a proxy may have changed, and with the `known` addresses of the daemon.
+    Browsers report this in `Sec-Fetch-Site`, which proxies do not alter. Old browsers, and all
+    browsers without TLS, send only `Origin`. That is compared with `Host`, which a proxy may have
+    changed, and with the daemon's `known` authorities.
     """
     site, origin = headers.get("sec-fetch-site"), headers.get("origin")
     if method in SAFE or site in ("same-origin", "none") or (site is None and origin is None):
         return
     if site is not None or origin is None:
         raise Problem(403, _ELSEWHERE, "send it from a page of the daemon")
-    page = authority_of(origin) if "://" in origin else ""
-    if origin.lower().startswith("http:") and not is_this_machine(name_of(page)):
+    origin_authority = authority_of(origin) if "://" in origin else ""
+    if origin.lower().startswith("http:") and not is_this_machine(name_of(origin_authority)):
         raise Problem(
             403,
-            "this came from a page without TLS, where others can read a token on its way",
-            "let the proxy speak TLS, and open the page by https",
+            "this came from a page without TLS, where a token can be intercepted",
+            "enable TLS on the proxy, and open the page with https",
         )
-    if not page or (page != authority_of(headers.get("host", "")) and page not in known):
+    if not origin_authority or (
+        origin_authority != authority_of(headers.get("host", "")) and origin_authority not in known
+    ):
         fix = "send it from a page of the daemon"
-        if page:
-            fix += f"; if this is one, behind a proxy, add {page!r} to `hosts` of the table [serve]"
+        if origin_authority:
+            fix += (
+                f"; if this is one, behind a proxy, add {origin_authority!r} to `hosts` of the "
+                "table [serve]"
+            )
         raise Problem(403, _ELSEWHERE, fix)
 
 
 async def refuse_forged(scope: Scope, receive: Receive) -> Receive:
-    """How to go on receiving a request; raises `Problem` for a forged one."""
+    """Verify the CSRF token, or raise `HTTPProblem`; return the `receive` to use afterwards."""
     expected = scope["state"].get("csrf", "")
     if not expected or scope["method"] in SAFE:
         return receive
-    given = Headers(scope=scope).get(HEADER)
-    if given is None:
+    submitted = Headers(scope=scope).get(HEADER)
+    if submitted is None:
         request = Request(scope, receive)
-        given = (await form_of(request)).get(FIELD, "")
+        submitted = (await form_of(request)).get(FIELD, "")
         receive = _again(await request.body(), receive)
-    if not hmac.compare_digest(given.encode(), expected.encode()):
+    if not hmac.compare_digest(submitted.encode(), expected.encode()):
         raise Problem(
             403,
             "this was not sent by a page of this session, so nothing was done",
@@ -82,10 +87,10 @@ _ELSEWHERE = "this was sent by a page of another origin, so nothing was done"
 
 
 def _again(body: bytes, receive: Receive) -> Receive:
-    """Deliver a body that was read already, then what comes after it."""
-    left: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
+    """Return a `receive` that first replays an already consumed body."""
+    pending: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def next_message() -> Message:
-        return left.pop() if left else await receive()
+        return pending.pop() if pending else await receive()
 
     return next_message

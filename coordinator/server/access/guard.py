@@ -1,4 +1,4 @@
-"""What every request passes before its route: is it honest, is it small, and who sends it?"""
+"""Middleware that validates, limits and authenticates every request before routing."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ from syncpoint.coordinator.server.problems import Problem, as_json
 logger = logging.getLogger("syncpoint.server")
 
 PROBES = ("/healthz", "/readyz")
-"""Asked by machines that know the daemon by its address, and restart it if they get no answer."""
+"""Probes address the daemon by IP and restart it on failure, so host and rate checks are skipped.
+"""
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
@@ -49,7 +50,7 @@ HEADERS = {
         "frame-ancestors 'none'"
     ),
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "same-origin",  # without a referrer, forms would name "null" as their origin
+    "Referrer-Policy": "same-origin",  # with no-referrer, forms send `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
@@ -60,13 +61,13 @@ _ORIGIN = re.compile(r"^\w+://[^/?#]*")
 
 
 class _NoLongerIn(Exception):
-    """Who listens to a stream has logged out, or his token is over."""
+    """The client of a streaming response has logged out, or its token is no longer valid."""
 
 
 class Guard:
-    """Lets honest requests through, with `principal`, `session` and `csrf` in their state.
+    """Checks each request and puts `principal`, `session` and `csrf` into its state.
 
-    What is streamed to somebody ends when he would not be let in any more.
+    A streaming response is ended as soon as the client's credentials become invalid.
     """
 
     def __init__(self, app: ASGIApp, entrance: Entrance) -> None:
@@ -75,11 +76,11 @@ class Guard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         started = False
-        visitor: Visitor | None = None
+        client: Visitor | None = None
         body = Body(scope, receive)
         scope = without_root(scope, self._entrance.path)
 
-        async def send_with_care(message: Message) -> None:
+        async def guarded_send(message: Message) -> None:
             nonlocal started
             if message["type"] == "http.response.start":
                 await body.throw_away()
@@ -87,60 +88,63 @@ class Guard:
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
                     headers.setdefault(name, value)
-            elif message.get("more_body") and visitor and not self._entrance.stands(visitor):
+            elif message.get("more_body") and client and not self._entrance.stands(client):
                 await send({"type": "http.response.body"})
                 raise _NoLongerIn
             await send(message)
 
         try:
-            visitor = await self._look(scope)
+            client = await self._look(scope)
             body.look_at_sizes()
-            await self._app(scope, body, send_with_care)
+            await self._app(scope, body, guarded_send)
         except _NoLongerIn:
             pass
         except Exception as error:
             response = answer(Request(scope), error)
-            if not started:  # otherwise the connection is closed, which shows that something lacks
-                await response(scope, receive, send_with_care)
+            if not started:  # otherwise closing the connection signals the failure
+                await response(scope, receive, guarded_send)
 
     async def _look(self, scope: Scope) -> Visitor | None:
-        entrance, headers = self._entrance, Headers(scope=scope)
+        authenticator, headers = self._entrance, Headers(scope=scope)
         state = scope.setdefault("state", {})
-        state.update(principal=None, session=None, csrf="", root=entrance.path)
+        state.update(principal=None, session=None, csrf="", root=authenticator.path)
         peer, port = scope.get("client") or ("", 0)
-        address = entrance.address_of(peer, headers)
+        address = authenticator.address_of(peer, headers)
         scope["client"] = (address, port)
         is_probe = scope["path"] in PROBES
-        named = headers.getlist("host")
-        is_named = len(named) == 1 and is_expected(named[0], entrance.loopback, entrance.hosts)
-        if not (is_named or is_probe):
+        host_headers = headers.getlist("host")
+        is_valid_host = len(host_headers) == 1 and is_expected(
+            host_headers[0], authenticator.loopback, authenticator.hosts
+        )
+        if not (is_valid_host or is_probe):
             raise Problem(
                 421,
-                f"nothing answers here under the name {name_of(', '.join(named))[:100]!r}",
+                "this daemon does not serve the host name "
+                f"{name_of(', '.join(host_headers))[:100]!r}",
                 "use 127.0.0.1 or localhost, or add the name to `hosts` of the table [serve]",
             )
-        if token_in(headers) is None:  # which no page elsewhere can have a browser send
-            refuse_other_origin(scope["method"], headers, entrance.authorities)
+        if token_in(headers) is None:  # another site cannot make a browser send a bearer token
+            refuse_other_origin(scope["method"], headers, authenticator.authorities)
         cookies = not _is_api(scope["path"])
-        visitor = entrance.recognise(headers, cookies=cookies)
-        is_counted = not (_is_lra(scope["path"]) and (visitor or entrance.open_lra))
-        if visitor is None:
+        client = authenticator.recognise(headers, cookies=cookies)
+        is_counted = not (_is_lra(scope["path"]) and (client or authenticator.open_lra))
+        if client is None:
             if is_counted and not is_probe:
-                entrance.count(f"address {address}")
-            state["refuse"] = partial(entrance.refuse, headers, address, cookies=cookies)
+                authenticator.count(f"address {address}")
+            state["refuse"] = partial(authenticator.refuse, headers, address, cookies=cookies)
             return None
         if is_counted:
-            entrance.count(f"token {visitor.token.id}")
-        state["principal"] = visitor.principal
-        if visitor.session is not None:
-            state.update(session=visitor.session, csrf=visitor.session.csrf)
-        return visitor
+            authenticator.count(f"token {client.token.id}")
+        state["principal"] = client.principal
+        if client.session is not None:
+            state.update(session=client.session, csrf=client.session.csrf)
+        return client
 
 
 def answer(request: Request, error: Exception) -> Response:
-    """What is answered when something went wrong: a problem on the API, a page elsewhere.
+    """Convert an exception to problem details on the API, or to an error page elsewhere.
 
-    Who has to log in is sent there, also when htmx asks for a part of a page.
+    Unauthenticated browsers are redirected to the login page, also on htmx requests.
     """
     if (
         isinstance(error, HTTPException)
@@ -155,13 +159,13 @@ def answer(request: Request, error: Exception) -> Response:
         return as_json(problem)
     if problem.status == 401:
         if "hx-request" in request.headers:
-            here = _ORIGIN.sub("", request.headers.get("hx-current-url", "/"))
-            here = here.removeprefix(root_of(request))
-            target = f"{top_from(request)}/login?next={quote(here, safe='')}"
+            current = _ORIGIN.sub("", request.headers.get("hx-current-url", "/"))
+            current = current.removeprefix(root_of(request))
+            target = f"{top_from(request)}/login?next={quote(current, safe='')}"
             return Response(headers={"HX-Redirect": target})
         if "text/html" in request.headers.get("accept", ""):
             if request.headers.get("sec-fetch-site") == "cross-site":
-                # He has followed a link, and may well be in: the browser keeps the cookie back.
+                # The user may be logged in: browsers withhold the cookie on cross-site links.
                 return onward(request, "One moment", _page_of(request))
             target = f"{top_from(request)}/login?next={quote(_page_of(request), safe='')}"
             return RedirectResponse(target, 303)
@@ -169,7 +173,7 @@ def answer(request: Request, error: Exception) -> Response:
 
 
 def _page_of(request: Request) -> str:
-    """The address that was asked for, or of the page on which the form stood that was sent."""
+    """Return the page to return to after login: the requested URL, or the form's page."""
     return _address_of(request) if request.method in SAFE else page_above(request)
 
 
@@ -179,11 +183,11 @@ def _address_of(request: Request) -> str:
 
 
 def _has_slash_too_many(request: Request) -> bool:
-    """Whether there is something at the same address without the slash at its end."""
+    """Return whether the path would match a route without its trailing slash."""
     path = request.scope["path"]
     scope = {**request.scope, "path": path.rstrip("/") or "/"}
     return path.endswith("/") and any(
-        each.matches(scope)[0] is not Match.NONE for each in request.app.routes
+        route.matches(scope)[0] is not Match.NONE for route in request.app.routes
     )
 
 
@@ -206,7 +210,7 @@ def _as_problem(error: Exception) -> Problem:
         case HTTPException():
             return Problem(error.status_code, error.detail, headers=error.headers)
         case LogUnavailable() | AuditUnavailable():
-            return Problem(503, one_line(error), "try again once that is mended")
+            return Problem(503, one_line(error), "try again once that is fixed")
         case ConfigurationError():
             return Problem(500, one_line(error))
     place = raised_at(error)
@@ -214,8 +218,8 @@ def _as_problem(error: Exception) -> Problem:
     log_event(logger, logging.ERROR, "request-failed", message, kind_of(error), place, place=place)
     return Problem(
         500,
-        "the daemon has failed here, and your request is not the cause",
-        "look into the log of the daemon",
+        "internal error in the daemon; your request is not the cause",
+        "see the daemon's log",
     )
 
 
@@ -224,5 +228,5 @@ def _is_api(path: str) -> bool:
 
 
 def _is_lra(path: str) -> bool:
-    """Services send as many requests there as they have work."""
+    """Return whether the path is in the LRA API, whose request rate follows the services' load."""
     return f"{path}/".startswith(f"{LRA_PATH}/")

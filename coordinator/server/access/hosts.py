@@ -1,8 +1,7 @@
-"""Under which names the daemon answers.
+"""Validation of the `Host` header.
 
-A page elsewhere can have its own name lead to this machine (DNS rebinding), and a browser then
-counts it as one origin with the daemon. So a request names this machine, or a name that the file
-allows.
+With DNS rebinding, another site can point its own name at this machine, and browsers then treat it
+as the daemon's origin. A request must therefore name this machine or a configured host.
 """
 
 from __future__ import annotations
@@ -15,27 +14,27 @@ from ipaddress import ip_address, ip_network
 _LABEL = r"[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
 PORTS_LEFT_OUT = ("80", "443")
-"""Browsers do not write them."""
+"""Ports that browsers omit from an authority."""
 
 
 def name_of(host: str) -> str:
-    """The name in a `Host` header or an authority, without its port, in small letters."""
+    """Return the lowercase host name of a `Host` header or authority, without the port."""
     name, colon, port = host.lower().rpartition(":")
     name = name if colon and port.isdigit() else host.lower()
     return name.strip("[]").removesuffix(".")
 
 
 def authority_of(entry: str) -> str:
-    """What browsers send for an entry of `hosts`: its name, with the port if that is unusual.
+    """Return the authority that browsers send for an entry of `hosts`.
 
-    An address as it is copied from a browser will do. Empty for what no request can ask for, such
-    as a whole network.
+    The entry may be a full URL. Default ports are dropped. The result is empty if no request can
+    match the entry, as for a whole network.
     """
     with suppress(ValueError):
         if ip_network(entry.strip(), strict=False).num_addresses > 1:
             return ""
     text = re.split(r"[/?#]", entry.strip().rpartition("://")[2])[0]
-    with suppress(ValueError):  # an address of IPv6 has colons of its own
+    with suppress(ValueError):  # IPv6 addresses contain colons
         return _written(str(ip_address(text.strip("[]"))))
     name, _, port = text.rpartition(":") if re.search(r":\d+$", text) else (text, "", "")
     try:
@@ -54,7 +53,7 @@ def _written(address: str) -> str:
 
 
 def is_this_machine(name: str) -> bool:
-    """Whether a name leads back to whoever asks, wherever he is."""
+    """Return whether a host name is `localhost` or a loopback address."""
     if name == "localhost":
         return True
     try:
@@ -64,9 +63,9 @@ def is_this_machine(name: str) -> bool:
 
 
 def is_expected(host: str, loopback: bool, allowed: Collection[str]) -> bool:
-    """Whether a `Host` header may stand in a request.
+    """Return whether a `Host` header is acceptable.
 
-    On an address that others can reach any name will do, unless some are named.
+    On a non-loopback listener any name is accepted, unless `allowed` lists some.
     """
     name = name_of(host)
     return name in allowed or is_this_machine(name) or not (loopback or allowed)

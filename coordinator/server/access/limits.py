@@ -1,4 +1,4 @@
-"""How much one visitor may ask: many small requests, none that is large or slow."""
+"""Limits on the rate, size and duration of requests."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ HEADERS_MAX = 32_768
 BODY_MAX = 1_048_576
 BODY_SECONDS_MAX = 20.0
 SURPLUS = 64
-"""So many times as much may arrive and is thrown away."""
+"""Up to this multiple of `MAX_BODY_BYTES` is read and discarded from an oversized request."""
 CLOSE = {"Connection": "close"}
-"""With an answer to a request that has not arrived: what else comes of it is not read."""
+"""Header for the response to an incomplete request, whose remainder is not read."""
 
 BURST_SECONDS = 4.0
-"""Who has been quiet may ask as much at once as otherwise in so long."""
+"""An idle client may send this many seconds' worth of requests in a burst."""
 KNOWN_MAX = 10_000
 FAILURES_SECONDS = 60.0
 WAIT_FIRST = 0.25
@@ -28,39 +28,40 @@ WAIT_MOST = 4.0
 
 
 class Rates:
-    """`per_second` requests of each visitor, by whatever names him."""
+    """Limits each client to `per_second` requests per second."""
 
     def __init__(self, per_second: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._pause = 1 / per_second
         self._clock = clock
         self._due: dict[str, float] = {}
 
-    def wait(self, visitor: str) -> float:
-        """0 counts the request; otherwise it is too many, and would be counted in so many seconds.
+    def wait(self, client: str) -> float:
+        """Count a request and return 0, or return the seconds until one is allowed.
 
-        Each request moves the time that is due by a pause, and that may be ahead by the burst.
+        Each request advances the client's due time by one interval. The due time may be ahead of
+        the clock by up to `BURST_SECONDS`.
         """
         now = self._clock()
-        due = max(self._due.pop(visitor, now), now)
+        due = max(self._due.pop(client, now), now)
         ahead = due - now - BURST_SECONDS
-        self._due[visitor] = due if ahead > 0 else due + self._pause
+        self._due[client] = due if ahead > 0 else due + self._pause
         if len(self._due) > KNOWN_MAX:
             del self._due[next(iter(self._due))]
         return max(ahead, 0.0)
 
 
 class Failures:
-    """Whoever guesses is answered more and more slowly; who has a true token never waits."""
+    """Exponential delay for failed logins from one address. Valid tokens are never delayed."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._seen: dict[str, tuple[int, float]] = {}
 
     def wait(self, address: str) -> float:
-        """Count a failed login from there; its answer is to wait for so many seconds."""
+        """Count a failed login and return the seconds by which to delay its response."""
         now = self._clock()
-        count, until = self._seen.pop(address, (0, now))
-        count = count + 1 if now < until else 1
+        count, expires_at = self._seen.pop(address, (0, now))
+        count = count + 1 if now < expires_at else 1
         self._seen[address] = count, now + FAILURES_SECONDS
         if len(self._seen) > KNOWN_MAX:
             del self._seen[next(iter(self._seen))]
@@ -68,9 +69,10 @@ class Failures:
 
 
 class Body:
-    """Receives at most `BODY_MAX` bytes, within `BODY_SECONDS_MAX`; raises `Problem` beyond that.
+    """An ASGI `receive` wrapper that raises `HTTPProblem` if the body is too large or too slow.
 
-    Once the body has arrived there is no limit: who streams an answer waits for the end of it.
+    There is no limit once the body is complete, because streaming responses wait for the
+    disconnect.
     """
 
     def __init__(self, scope: Scope, receive: Receive) -> None:
@@ -79,12 +81,12 @@ class Body:
         self._until = asyncio.get_running_loop().time() + BODY_SECONDS_MAX
         self._received = 0
         headers = Headers(scope=scope)
-        there = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
-        self._is_awaited = there and headers.get("expect", "").lower() != "100-continue"
+        has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
+        self._is_awaited = has_body and headers.get("expect", "").lower() != "100-continue"
         self._is_complete = False
 
     def look_at_sizes(self) -> None:
-        """Raise `Problem` for what the head of the request says and cannot be meant."""
+        """Raise `HTTPProblem` if the headers are too large or declare an invalid body size."""
         _look_at_sizes(self._scope)
 
     async def __call__(self) -> Message:
@@ -94,8 +96,8 @@ class Body:
             async with asyncio.timeout_at(self._until):
                 message = await self._receive()
         except TimeoutError:
-            late = f"the request did not arrive within {BODY_SECONDS_MAX:g} s"
-            raise Problem(408, late, "send it again", headers=CLOSE) from None
+            detail = f"the request did not arrive within {BODY_SECONDS_MAX:g} s"
+            raise Problem(408, detail, "send it again", headers=CLOSE) from None
         self._received += len(message.get("body", b""))
         self._is_complete = not message.get("more_body", False)
         if self._received > BODY_MAX:
@@ -103,9 +105,10 @@ class Body:
         return message
 
     async def throw_away(self) -> None:
-        """Let the rest arrive, unless it is endless: who is cut off while he sends hears nothing.
+        """Read and drop the rest of the body, up to a limit.
 
-        To be called before the answer, behind which the connection may be closed.
+        Call this before responding: a client that is disconnected while sending never sees the
+        response.
         """
         while self._is_awaited and not self._is_complete and self._received < SURPLUS * BODY_MAX:
             try:
@@ -116,13 +119,13 @@ class Body:
 
 
 def _look_at_sizes(scope: Scope) -> None:
-    """What the head of a request says of its size; raises `Problem` for what cannot be meant."""
+    """Raise `HTTPProblem` if the headers are too large or declare an invalid body size."""
     headers = Headers(scope=scope)
     length = headers.get("content-length", "0")
     if not length.isdecimal() or int(length) > BODY_MAX:
         raise _too_large()
     if "content-length" in headers and "transfer-encoding" in headers:
-        # Whoever stands in between may have seen another end of it.
+        # A proxy may disagree about where the request ends (request smuggling).
         raise Problem(400, "the request states its length in two ways", headers=CLOSE)
     if sum(len(name) + len(value) for name, value in scope["headers"]) > HEADERS_MAX:
         raise Problem(431, f"a request may have {HEADERS_MAX} bytes of headers", headers=CLOSE)

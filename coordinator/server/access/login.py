@@ -1,4 +1,4 @@
-"""The pages to come in and to leave."""
+"""The login and logout pages."""
 
 from __future__ import annotations
 
@@ -30,55 +30,55 @@ from syncpoint.coordinator.server.problems import Problem
 logger = logging.getLogger("syncpoint.server")
 
 
-def login_routes(entrance: Entrance) -> list[BaseRoute]:
-    """`/login` and `/logout`."""
+def login_routes(authenticator: Entrance) -> list[BaseRoute]:
+    """Return the routes for `/login`, `/logout` and their style sheet."""
 
-    async def show(request: Request) -> Response:
+    async def show_login(request: Request) -> Response:
         code = request.query_params.get("once")
-        if code and request.method == "GET":  # whoever only asks for the head does not want in
+        if code and request.method == "GET":  # a HEAD request must not use up the link
             try:
-                token = await entrance.use_link(code, _address(request))
+                token = await authenticator.use_link(code, _address(request))
             except Problem as problem:
                 return _refused(request, problem, "/")
-            return _enter(entrance, request, token, "/")
+            return _enter(authenticator, request, token, "/")
         return page(request, "login.html", next=local(request.query_params.get("next")), wrong="")
 
-    async def enter(request: Request) -> Response:
+    async def log_in(request: Request) -> Response:
         _refuse_unknown_path(request)
         form = await form_of(request)
         target = local(form.get("next"))
         try:
-            token = await entrance.check(form.get("token", "").strip(), _address(request))
+            token = await authenticator.check(form.get("token", "").strip(), _address(request))
         except Problem as problem:
             return _refused(request, problem, target)
-        return _enter(entrance, request, token, target)
+        return _enter(authenticator, request, token, target)
 
-    async def leave(request: Request) -> Response:
+    async def log_out(request: Request) -> Response:
         if session := request.scope["state"]["session"]:
-            await asyncio.to_thread(entrance.sessions.end, session)  # which waits for the disk
+            await asyncio.to_thread(authenticator.sessions.end, session)  # blocks on fsync
         response = RedirectResponse(f"{root_of(request)}/login", 303)
         response.delete_cookie(
-            entrance.cookie,
-            path=entrance.path or "/",
-            secure=entrance.secure,
+            authenticator.cookie,
+            path=authenticator.path or "/",
+            secure=authenticator.secure,
             httponly=True,
             samesite="strict",
         )
         return response
 
-    async def look(request: Request) -> Response:
+    async def stylesheet(request: Request) -> Response:
         return style()
 
     return [
-        route("/login", show, role=None),
-        route("/login", enter, role=None, methods=["POST"]),
-        route("/logout", leave, role=Role.READER, methods=["POST"]),
-        route(STYLE, look, role=None),
+        route("/login", show_login, role=None),
+        route("/login", log_in, role=None, methods=["POST"]),
+        route("/logout", log_out, role=Role.READER, methods=["POST"]),
+        route(STYLE, stylesheet, role=None),
     ]
 
 
 def _refused(request: Request, problem: Problem, target: str) -> Response:
-    """The page to log in, with what was wrong; a problem that no other token mends is raised."""
+    """Render the login page with an error, or re-raise a problem that is not about the token."""
     if problem.status != 401:
         raise problem
     wrong = f"{problem.detail[:1].upper()}{problem.detail[1:]}."
@@ -86,33 +86,33 @@ def _refused(request: Request, problem: Problem, target: str) -> Response:
 
 
 def _refuse_unknown_path(request: Request) -> None:
-    """Raises `Problem` where a proxy shows the daemon below a path that the settings do not name.
+    """Raise `HTTPProblem` if a proxy exposes the daemon under a path that is not configured.
 
-    Every link on the pages to come would lead past the daemon.
+    All links on later pages would be broken.
     """
-    seen = re.sub(r"^\w+://[^/]*|[?#].*", "", request.headers.get("referer", ""))
-    path = seen.removesuffix("/login")
-    if path != seen and path not in ("", root_of(request)):
+    referer_path = re.sub(r"^\w+://[^/]*|[?#].*", "", request.headers.get("referer", ""))
+    path = referer_path.removesuffix("/login")
+    if path != referer_path and path not in ("", root_of(request)):
         raise Problem(
             421,
-            f"this page lies below {path}, and the links of the daemon would lead past it",
+            f"this page is served under {path}, which the daemon's links do not include",
             f'set `path = "{path}"` in the table [serve], and start the daemon again',
         )
 
 
-def _enter(entrance: Entrance, request: Request, token: Token, target: str) -> Response:
-    """Begin a session."""
+def _enter(authenticator: Entrance, request: Request, token: Token, target: str) -> Response:
+    """Start a session and set its cookie."""
     fields = {"by": token.name, "address": _address(request)}
     log_event(
         logger, logging.INFO, "logged-in", "%s has logged in from %s", *fields.values(), **fields
     )
     response = onward(request, "You are logged in", target)
     response.set_cookie(
-        entrance.cookie,
-        entrance.sessions.begin(token),
+        authenticator.cookie,
+        authenticator.sessions.begin(token),
         max_age=SECONDS_MAX,
-        path=entrance.path or "/",
-        secure=entrance.secure or request.headers.get("origin", "").startswith("https:"),
+        path=authenticator.path or "/",
+        secure=authenticator.secure or request.headers.get("origin", "").startswith("https:"),
         httponly=True,
         samesite="strict",
     )

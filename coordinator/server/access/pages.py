@@ -1,4 +1,4 @@
-"""The pages that somebody sees who is not in yet, or who cannot get what he asked for."""
+"""Pages for unauthenticated users and for errors, and helpers for links."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ STYLE = "/login.css"
 
 
 def templates(package: str, **options: Any) -> Environment:
-    """Those of a package, whose pages show what cannot be seen of a text as escapes.
+    """Create a Jinja environment for a package that renders invisible characters as escapes.
 
-    `{{ text | e }}` leaves a text as it is, for the fields of forms that bring it back.
+    `{{ text | e }}` bypasses that, for form fields whose value must round-trip.
     """
 
-    def shown(value: object) -> object:
+    def finalize(value: object) -> object:
         return visible(value) if type(value) is str else value
 
     return Environment(
         loader=PackageLoader(package),
         autoescape=True,
         undefined=StrictUndefined,
-        finalize=shown,
+        finalize=finalize,
         **options,
     )
 
@@ -38,7 +38,7 @@ _templates = templates("syncpoint.coordinator.server.access")
 
 
 def page(request: Request, name: str, status: int = 200, **values: object) -> Response:
-    """A page of this package, with `csrf` for its forms."""
+    """Render one of this package's templates, passing `csrf` for its forms."""
     root = top_from(request)
     text = _templates.get_template(name).render(
         csrf=csrf_of(request), root=root, style=f"{root}{STYLE}", **values
@@ -47,15 +47,16 @@ def page(request: Request, name: str, status: int = 200, **values: object) -> Re
 
 
 def onward(request: Request, title: str, target: str) -> Response:
-    """A page that leads to another of the daemon at once.
+    """Render a page that immediately navigates to another page of the daemon.
 
-    After a redirect the browser would not send the cookie to what a page elsewhere has begun.
+    An HTTP redirect would not do: browsers withhold the SameSite cookie throughout a navigation
+    that started on another site.
     """
     return page(request, "onward.html", title=title, next=local(target))
 
 
 def local(target: str | None) -> str:
-    """Where to go on: a path of the daemon, whatever a link says, and not to log in again."""
+    """Return `target` if it is a local path other than the login page, and "/" otherwise."""
     if (
         target
         and target.startswith("/")
@@ -68,13 +69,13 @@ def local(target: str | None) -> str:
 
 
 def root_of(request: Request) -> str:
-    """The path below which a proxy shows the daemon, or nothing: links have it before their own."""
-    found: str = request.scope["state"].get("root", "")
-    return found
+    """Return the path prefix under which a proxy exposes the daemon, or an empty string."""
+    root: str = request.scope["state"].get("root", "")
+    return root
 
 
 def without_root(scope: Scope, root: str) -> Scope:
-    """The request as it would be at the top of a server; a proxy may have seen to that already."""
+    """Remove the root path from a request, unless a proxy has already done so."""
     raw = scope["raw_path"].decode("latin-1")
     if not root or not f"{raw}/".startswith(f"{root}/"):
         return scope
@@ -83,34 +84,35 @@ def without_root(scope: Scope, root: str) -> Scope:
 
 
 def top_from(request: Request) -> str:
-    """The same for links that have to work below a path that the settings do not name.
+    """Return a link prefix that also works under a root path that is not configured.
 
-    They go up from the page that was asked for. Logging in tells what to set.
+    In that case the prefix is relative to the requested page, and logging in reports which setting
+    is missing.
     """
     up = "/".join([".."] * (path_of(request).count("/") - 1)) or "."
     return root_of(request) or up
 
 
 def path_of(request: Request) -> str:
-    """As it was sent: what an id has in it may mean something else once it is decoded."""
+    """Return the undecoded request path; decoding could change the meaning of an id in it."""
     path: str = request.scope["raw_path"].decode("latin-1")
     return path
 
 
 def page_above(request: Request) -> str:
-    """The page of what an action was for, or the list in which something was looked for."""
+    """Return the parent path: the page of an action's target, or the list for an item."""
     return local(path_of(request).rpartition("/")[0])
 
 
 def problem_page(request: Request, problem: Problem) -> Response:
-    """What went wrong, for people."""
-    above = page_above(request)
-    response = page(request, "problem.html", problem.status, problem=problem, above=above)
+    """Render a problem as an HTML error page."""
+    parent = page_above(request)
+    response = page(request, "problem.html", problem.status, problem=problem, above=parent)
     response.headers.update(problem.headers)
     return response
 
 
 def style() -> Response:
-    """The look of these pages."""
+    """Return the style sheet for the login and error pages."""
     text = _templates.get_template("login.css").render()
     return Response(text, media_type="text/css", headers={"Cache-Control": "max-age=3600"})

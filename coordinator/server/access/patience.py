@@ -1,6 +1,6 @@
-"""How long the daemon waits for a request, and how many connections it keeps.
+"""Header timeout and connection limit for uvicorn.
 
-Its process also recovers transactions, and needs its descriptors for databases.
+The daemon also recovers transactions, so HTTP clients must not exhaust its file descriptors.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ CONNECTIONS_MAX = 500
 
 
 class ImpatientProtocol(H11Protocol):
-    """HTTP/1.1 that closes a connection on which a request has begun and does not arrive."""
+    """HTTP/1.1 protocol that drops excess connections and those whose headers arrive too slowly."""
 
     _late: asyncio.TimerHandle | None = None
 
@@ -37,7 +37,7 @@ class ImpatientProtocol(H11Protocol):
         """Decline an upgrade silently: Java's HttpClient offers HTTP/2 with every request."""
 
     def _watch(self) -> None:
-        """Wait for the rest of a request's head; its body has a limit of its own."""
+        """Run the timer while waiting for headers; the body has its own timeout."""
         if self.conn.their_state is not h11.IDLE:
             self._stop_watching()
         elif self._late is None:

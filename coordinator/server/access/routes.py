@@ -1,4 +1,4 @@
-"""Routes that say who may use them. One that does not say so cannot be made."""
+"""Route constructors that require every route to declare its role."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from syncpoint.coordinator.server.principal import Principal, Role
 from syncpoint.coordinator.server.problems import Problem
 
 LRA_PATH = "/lra-coordinator"
-"""Where services find the coordinator of long running actions; clients look for this name."""
+"""Path of the LRA coordinator. Clients depend on this exact name."""
 
 
 class GuardedRoute(Route):
-    """A route for who has `role`; None lets everybody in."""
+    """A route that requires `role`; None allows anonymous access."""
 
     def __init__(
         self, path: str, endpoint: Callable[..., Any], methods: Sequence[str], role: Role | None
     ) -> None:
         super().__init__(path, endpoint, methods=list(methods))
-        # The id of a saga may be anything, with line ends too.
+        # Saga ids may contain any character, including newlines.
         self.path_regex = re.compile(self.path_regex.pattern, re.DOTALL)
         self.role = role
 
@@ -34,7 +34,7 @@ class GuardedRoute(Route):
 
 
 class GuardedMount(Mount):
-    """An application below a path, for who has `role`; None lets everybody in."""
+    """A mounted application that requires `role`; None allows anonymous access."""
 
     def __init__(self, path: str, app: ASGIApp, role: Role | None) -> None:
         super().__init__(path, app)
@@ -51,42 +51,42 @@ def route(
     role: Role | None,
     methods: Sequence[str] = ("GET",),
 ) -> BaseRoute:
-    """A route for who has the role, or one that includes it; None opens it to everybody.
+    """Create a route that requires at least `role`; None allows anonymous access.
 
-    What is open may not do anything by the right of who asks: another page can have it asked.
+    Anonymous routes have no CSRF token check, so they must not act with the caller's privileges.
     """
     return GuardedRoute(path, endpoint, methods, role)
 
 
 def mount(path: str, app: ASGIApp, *, role: Role | None) -> BaseRoute:
-    """An application of its own below a path, such as files; see `route`."""
+    """Mount an application, such as static files, with the same role check as `route`."""
     return GuardedMount(path, app, role)
 
 
 def principal_of(request: Request) -> Principal:
-    """Who asks. Only where the route needs a role is it certain that somebody is there."""
-    found = visitor_of(request)
-    if found is None:
+    """Return the caller, or raise a 401 problem. Always succeeds on routes that require a role."""
+    principal = visitor_of(request)
+    if principal is None:
         headers = {"WWW-Authenticate": "Bearer"}
         raise Problem(401, "you are not logged in", _SEND, headers=headers)
-    return found
+    return principal
 
 
 def visitor_of(request: Request) -> Principal | None:
-    """Who asks, or None for somebody who has not said so; for routes that are open."""
-    found: Principal | None = request.scope["state"].get("principal")
-    return found
+    """Return the caller, or None if the request is anonymous."""
+    principal: Principal | None = request.scope["state"].get("principal")
+    return principal
 
 
 _SEND = "log in, or send `Authorization: Bearer TOKEN`, with one from `syncpoint token create`"
 
 
 async def _admit(scope: Scope, receive: Receive, role: Role | None) -> Receive:
-    """How to go on receiving a request; raises `Problem` for who may not send it."""
+    """Check role and CSRF token, or raise `HTTPProblem`; return the `receive` to use afterwards."""
     if role is None:
         return receive
-    if refuse := scope["state"].get("refuse"):
-        await refuse()
+    if reject := scope["state"].get("refuse"):
+        await reject()
     principal = principal_of(Request(scope))
     if not principal.may(role):
         raise Problem(

@@ -1,7 +1,7 @@
-"""Sessions of browsers: a signed cookie that rests on a token.
+"""Browser sessions: signed cookies that refer to a token.
 
-The cookie names the token and holds nothing of it, so that a session ends at the latest when its
-token expires or is revoked. It lasts over restarts of the daemon, and so does its end.
+A cookie contains the token's id but not its secret, so a session ends at the latest when its token
+expires or is revoked. Sessions and logouts both survive a restart of the daemon.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from syncpoint.coordinator.server.access.tokens import Token, Tokens
 from syncpoint.coordinator.server.problems import Problem
 
 SECONDS_MAX = 12 * 3600
-"""So long a session lasts at most."""
+"""Maximum lifetime of a session."""
 
 
 class Session(msgspec.Struct, frozen=True):
-    """Somebody's, in one browser. `csrf` is what its forms have to bring with them."""
+    """A logged-in browser. `csrf` is the token that its forms must submit."""
 
     cookie: str
     id: str
@@ -33,24 +33,24 @@ class Session(msgspec.Struct, frozen=True):
 
 
 class Sessions:
-    """What was signed with a key, for tokens that stand.
+    """Creates, validates and revokes session cookies.
 
-    The folder `ended` has an empty file for each that somebody has ended, until its time is over.
-    It lies beside the key, for all daemons that use that.
+    `revoked_dir` has an empty file for each logged-out session until that session would have
+    expired. It is next to the signing key, so all daemons that use the key share it.
     """
 
-    def __init__(self, key: bytes, tokens: Tokens, ended: Path) -> None:
+    def __init__(self, key: bytes, tokens: Tokens, revoked_dir: Path) -> None:
         self._key = key
         self._tokens = tokens
         self._signer = URLSafeTimedSerializer(key, salt="session")
-        self._ended = ended
+        self._ended = revoked_dir
 
     def begin(self, token: Token) -> str:
-        """The text of a cookie for who has shown this token."""
+        """Return a cookie value for a new session of `token`."""
         return str(self._signer.dumps([secrets.token_hex(16), token.id]))
 
     def read(self, cookie: str) -> Session | None:
-        """The session of a cookie, unless it is over or was never ours."""
+        """Return the session of a cookie, or None if it is forged, expired or revoked."""
         try:
             id, token_id = self._signer.loads(cookie, max_age=SECONDS_MAX)
         except BadSignature:
@@ -62,16 +62,17 @@ class Sessions:
         return Session(cookie, id, token, csrf)
 
     def end(self, session: Session) -> None:
-        """Its cookie counts no more, also where somebody has copied it.
+        """Invalidate a session, including any copies of its cookie.
 
-        Raises `Problem` if that cannot be written down.
+        Raises:
+            HTTPProblem: The revocation could not be stored.
         """
         try:
             with one_at_a_time(self._ended.with_name("lock")):
                 self._ended.mkdir(mode=0o700, exist_ok=True)
-                for each in self._ended.iterdir():
-                    if each.stat().st_mtime < time.time() - SECONDS_MAX:
-                        each.unlink()
+                for marker in self._ended.iterdir():
+                    if marker.stat().st_mtime < time.time() - SECONDS_MAX:
+                        marker.unlink()
                 (self._ended / session.id).touch(mode=0o600)
                 make_durable(self._ended)
                 make_durable(self._ended.parent)
@@ -79,5 +80,5 @@ class Sessions:
             raise Problem(
                 503,
                 f"you are still logged in: {self._ended} cannot be written: {error.strerror}",
-                "mend that and log out again, or revoke the token: `syncpoint token revoke NAME`",
+                "fix that and log out again, or revoke the token: `syncpoint token revoke NAME`",
             ) from error

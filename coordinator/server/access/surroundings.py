@@ -1,4 +1,4 @@
-"""Looks at the table [serve] for mistakes about what surrounds the daemon: proxies and keys."""
+"""Checks of the `[serve]` configuration: hosts, proxies, anonymous access and key files."""
 
 from __future__ import annotations
 
@@ -18,46 +18,48 @@ from syncpoint.coordinator.server.access.hosts import authority_of, is_this_mach
 logger = logging.getLogger("syncpoint.server")
 
 
-def warn(place: Serve) -> None:
-    """Log what `look_around` finds."""
-    for each in look_around(place):
-        told = (each.subject, each.message, each.fix)
-        log_event(logger, logging.WARNING, "set-up", "%s: %s: %s", *told, setting=each.subject)
+def warn(config: Serve) -> None:
+    """Log the findings of `check_serve_config` as warnings."""
+    for finding in look_around(config):
+        arguments = (finding.subject, finding.message, finding.fix)
+        log_event(
+            logger, logging.WARNING, "set-up", "%s: %s: %s", *arguments, setting=finding.subject
+        )
 
 
-def look_around(place: Serve) -> Iterator[Finding]:
-    """Find settings that do not do what is meant. The daemon starts all the same."""
-    for entry in place.hosts:
+def look_around(config: Serve) -> Iterator[Finding]:
+    """Yield findings for ineffective or unsafe settings. None of them prevents startup."""
+    for entry in config.hosts:
         if not authority_of(entry):
             yield Finding(
                 "hosts",
                 Level.NOTE,
-                f"no request can ask for {entry!r}, so this entry allows nothing",
-                "write each name in full, as it stands in the browser, such as 'sync.example'",
+                f"no request can match {entry!r}, so this entry allows nothing",
+                "write each name in full, as it appears in the browser, such as 'sync.example'",
             )
-    if place.hosts and not place.proxies and is_this_machine(place.host):
+    if config.hosts and not config.proxies and is_this_machine(config.host):
         yield Finding(
             "proxies",
             Level.NOTE,
-            "all who come through the proxy count as one visitor, and share the limit of requests",
+            "all clients behind the proxy count as one client, and share one rate limit",
             'name the proxy in the table [serve], for instance `proxies = ["127.0.0.1"]`',
         )
-    if place.open_metrics and (place.hosts or place.proxies or not is_this_machine(place.host)):
+    if config.open_metrics and (config.hosts or config.proxies or not is_this_machine(config.host)):
         yield Finding(
             "open_metrics",
             Level.NOTE,
             "everybody that reaches the daemon or its proxy can read /metrics",
-            "give Prometheus the token of a reader, and take out `open_metrics`",
+            "give Prometheus a token with the reader role, and remove `open_metrics`",
         )
-    if place.open_lra and (place.hosts or place.proxies or not is_this_machine(place.host)):
+    if config.open_lra and (config.hosts or config.proxies or not is_this_machine(config.host)):
         yield Finding(
             "open_lra",
             Level.NOTE,
             "everybody that reaches the daemon or its proxy can begin and end long running actions",
-            "let only your services reach /lra-coordinator, or give them tokens and take out "
+            "let only your services reach /lra-coordinator, or give them tokens and remove "
             "`open_lra`",
         )
-    if place.open_lra and place.lra_loopback:
+    if config.open_lra and config.lra_loopback:
         yield Finding(
             "lra_loopback",
             Level.NOTE,
@@ -65,32 +67,32 @@ def look_around(place: Serve) -> Iterator[Finding]:
             "loopback port of this machine",
             "set `lra_loopback = false`, and list local participants in `lra_callbacks`",
         )
-    if place.key and is_open(Path(place.key)):
+    if config.key and is_open(Path(config.key)):
         yield Finding(
             "key",
             Level.NOTE,
-            f"other users may read {place.key}, and could pass for the daemon",
-            f"`chmod 600 {quote(place.key)}`, or set the mode 0400 where a container mounts it",
+            f"other users may read {config.key}, and could impersonate the daemon",
+            f"`chmod 600 {quote(config.key)}`, or set the mode 0400 where a container mounts it",
         )
-    if is_open(session_key := Path(place.folder) / SESSION_KEY):
+    if is_open(session_key := Path(config.folder) / SESSION_KEY):
         yield Finding(
             "folder",
             Level.NOTE,
             f"other users may read {session_key}, and could log in as anybody",
-            f"`rm {quote(str(session_key))}`, then start every daemon that uses this folder again: "
-            "it makes a new key, and people log in once more",
+            f"`rm {quote(str(session_key))}`, then restart every daemon that uses this directory: "
+            "a new key is generated, and users log in again",
         )
 
 
 def is_open(file: Path) -> bool:
-    """Whether others may read a file of this user, or everybody one of another user.
+    """Return whether a file's permissions let other users access it.
 
-    Such a file, of root for instance, is given to a service by its group. Rights of single users
-    show in the group's too.
+    Group access counts only if this user owns the file, since a file owned by root, for example, is
+    normally granted to a service through its group. ACL entries also show in the group bits.
     """
     try:
-        found = file.stat()
+        file_stat = file.stat()
     except OSError:
         return False
-    others = stat.S_IRWXO | (stat.S_IRWXG if found.st_uid == os.geteuid() else 0)
-    return bool(found.st_mode & others)
+    others = stat.S_IRWXO | (stat.S_IRWXG if file_stat.st_uid == os.geteuid() else 0)
+    return bool(file_stat.st_mode & others)

@@ -1,8 +1,8 @@
-"""Tokens: random texts of which only a hash is kept.
+"""API tokens, of which only a hash is stored.
 
-A token is `syncpoint_ID_SECRET`. The id finds its entry and is no secret; the secret has 256 random
-bits, so that a plain hash keeps it safe. The file is read again whenever it has changed: a token
-that was revoked is refused from the next request on, by every daemon that uses the file.
+A token has the form `syncpoint_ID_SECRET`. The id is not secret and identifies the entry. The
+secret has 256 random bits, so a plain hash is sufficient. The file is re-read whenever it changes,
+so every daemon that uses it rejects a revoked token from the next request on.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DAY_MS = 86_400_000
 
 
 class Token(msgspec.Struct, frozen=True):
-    """What is kept of a token; times in milliseconds by the clock of this machine."""
+    """The stored form of a token. Times are wall-clock milliseconds on this machine."""
 
     id: str
     name: str
@@ -42,7 +42,7 @@ class Token(msgspec.Struct, frozen=True):
 
 
 class Tokens:
-    """The tokens in one file, which need not be there."""
+    """The tokens in one file, which need not exist."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -50,9 +50,12 @@ class Tokens:
         self._known: dict[str, Token] = {}
 
     def create(self, name: str, role: Role, days: float) -> tuple[Token, str]:
-        """A new token for somebody, and its text, which nobody can read again.
+        """Create a token and return it with its text, which cannot be recovered later.
 
-        Its folder has to be there. Raises `ConfigurationError` for a name that cannot be one.
+        The file's directory must exist.
+
+        Raises:
+            ConfigurationError: The name is invalid.
         """
         if NAME.fullmatch(name) is None:
             raise ConfigurationError(
@@ -66,25 +69,26 @@ class Tokens:
         return token, f"syncpoint_{token.id}_{secret}"
 
     def revoke(self, name_or_id: str) -> list[Token]:
-        """Drop the token of this id, or all of this name; returns what was dropped."""
+        """Revoke the token with this id, or all tokens with this name, and return them."""
         with one_at_a_time(self._lock):
-            known = self.all()
-            dropped = [each for each in known if name_or_id in (each.id, each.name)]
+            tokens = self.all()
+            dropped = [token for token in tokens if name_or_id in (token.id, token.name)]
             if dropped:
-                self._write([each for each in known if each not in dropped])
+                self._write([token for token in tokens if token not in dropped])
         return dropped
 
     def all(self) -> list[Token]:
-        """Every token that was not revoked, also expired ones, oldest first.
+        """Return all unrevoked tokens, including expired ones, oldest first.
 
-        Raises `ConfigurationError` if the file cannot be read.
+        Raises:
+            ConfigurationError: The file cannot be read.
         """
         try:
-            found = self.path.stat()
-            seen = (found.st_ino, found.st_mtime_ns, found.st_size)
-            if seen != self._seen:
-                read = msgspec.json.decode(self.path.read_bytes(), type=list[Token])
-                self._seen, self._known = seen, {each.id: each for each in read}
+            stat = self.path.stat()
+            file_version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+            if file_version != self._seen:
+                tokens = msgspec.json.decode(self.path.read_bytes(), type=list[Token])
+                self._seen, self._known = file_version, {token.id: token for token in tokens}
         except FileNotFoundError:
             self._seen, self._known = (), {}
         except PermissionError as error:
@@ -99,20 +103,22 @@ class Tokens:
         return list(self._known.values())
 
     def get(self, id: str) -> Token | None:
-        """The token of this id, unless it has expired or was revoked."""
+        """Return the token with this id, or None if it is unknown, expired or revoked."""
         self.all()
         token = self._known.get(id)
         return None if token is None or token.expired else token
 
     def find(self, text: str) -> Token | None:
-        """Whose token this is, unless it has expired or was revoked."""
+        """Verify a token's text and return its entry, or None if it is not valid."""
         parts = SHAPE.fullmatch(text)
         if parts is None:
             return None
         token = self.get(parts[1])
-        # Somebody who has no token learns nothing from how long it takes.
-        same = hmac.compare_digest(digest(parts[2]), digest("") if token is None else token.digest)
-        return token if same else None
+        # Compare even for an unknown id, so that timing reveals nothing.
+        matches = hmac.compare_digest(
+            digest(parts[2]), digest("") if token is None else token.digest
+        )
+        return token if matches else None
 
     @property
     def _lock(self) -> Path:
@@ -123,10 +129,10 @@ class Tokens:
 
 
 def digest(secret: str) -> str:
-    """What is kept of a secret."""
+    """Return the SHA-256 digest that is stored in place of a secret."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
 def now_ms() -> int:
-    """By the clock on the wall: people say when a token expires."""
+    """Return wall-clock time in milliseconds, since expiry dates are calendar times."""
     return int(time.time() * 1000)

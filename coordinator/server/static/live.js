@@ -1,14 +1,14 @@
-// Tells the page that something has changed, at most twice a second; htmx then loads it again and puts
-// in what is different. Without this file everything works, and shows what was true when it loaded.
+// Notifies the page of changes, at most twice a second; htmx then reloads it and updates the parts
+// that differ. Pages also work without this script, but do not update.
 //
-// One tab listens for all of a browser, which has six connections for them together.
+// One tab listens on behalf of all tabs, because browsers allow only six connections per host.
 const root = new URL("..", document.currentScript.src);  // a proxy may show the daemon below a path
 const tabs = new BroadcastChannel(`live ${root}`);
 let listens = false;
 let waiting = 0;
 let latest = 0;
 
-// What an action has answered cannot be loaded again: who comes back to it gets the page before it.
+// An action's result page cannot be reloaded, so point its history entry at the previous page.
 const back = document.getElementById("back");
 if (back) history.replaceState(null, "", back.href);
 
@@ -21,25 +21,25 @@ function change() {
   }, Math.max(0, latest + 500 - Date.now()));
 }
 
-function hear(what) {
-  if (what === "changed") change();
-  else if (what !== "ask") document.documentElement.dataset.live = what;
+function receive(message) {
+  if (message === "changed") change();
+  else if (message !== "ask") document.documentElement.dataset.live = message;
   else if (listens) tabs.postMessage(document.documentElement.dataset.live);
 }
 
-function tell(what) {
-  hear(what);
-  tabs.postMessage(what);
+function broadcast(message) {
+  receive(message);
+  tabs.postMessage(message);
 }
 
 async function listen() {
   await navigator.locks.request(`live ${root}`, () => new Promise((end) => {
     const stream = new EventSource(new URL("events", root));
     listens = true;
-    stream.addEventListener("open", () => tell("yes"));
-    stream.addEventListener("changed", () => tell("changed"));
+    stream.addEventListener("open", () => broadcast("yes"));
+    stream.addEventListener("changed", () => broadcast("changed"));
     stream.addEventListener("error", () => {
-      tell("no");
+      broadcast("no");
       if (stream.readyState === EventSource.CLOSED) end();
     });
   }));
@@ -47,6 +47,6 @@ async function listen() {
   setTimeout(listen, 5000);
 }
 
-tabs.addEventListener("message", (event) => hear(event.data));
+tabs.addEventListener("message", (event) => receive(event.data));
 tabs.postMessage("ask");
 listen();
