@@ -1,16 +1,15 @@
-"""Opening a decision log by its URL, with the members that go with it.
+"""Create a decision log and its membership from a URL.
 
-    memory:                     in this process only; a fresh log each time
-    memory:NAME                 one log of that name, shared inside this process
-    sqlite:///log.db            a file, relative to the working directory; in `syncpoint.toml`, to
-                                the folder of that
-    sqlite:////var/lib/log.db   a file by its absolute path
-    postgresql://log@db/shop    a schema of its own in a PostgreSQL database
-    paxos://log@a,b,c/shop      the same in three or five databases, most of which have to live
-    etcd://a:2379,b:2379/shop   keys below shop/ in a cluster of etcd; etcds: with TLS
+    memory:                     in this process only; a new log each time
+    memory:NAME                 a named log, shared within this process
+    sqlite:///log.db            a file, relative to the working directory or to `syncpoint.toml`
+    sqlite:////var/lib/log.db   a file with an absolute path
+    postgresql://log@db/shop    a dedicated schema in a PostgreSQL database
+    paxos://log@a,b,c/shop      the same in three or five databases; a majority must be up
+    etcd://a:2379,b:2379/shop   keys below shop/ in an etcd cluster; etcds: for TLS
 
-Members of a file are found in the directory `<file>.members`, those of a memory log in the process,
-those of a log that machines share beside it.
+Membership is stored in the directory `<file>.members` for SQLite, in the process for a memory log,
+and in the log's own store otherwise.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ _KINDS = (
 _NOT_BUILT = frozenset({"http", "https"})
 
 _named: dict[str, tuple[Register, dict[MemberId, Beat]]] = {}
-"""The named logs in memory: they last as long as the process."""
+"""Named in-memory logs, which last as long as the process."""
 
 
 def open_log(url: str) -> tuple[Log, Members]:
-    """The log that a URL names and the members beside it, neither of them opened or joined yet.
+    """Return the log and the membership for a URL, not yet opened or joined.
 
-    Touches no file. Raises `ConfigurationError` saying which part of the URL is wrong.
+    Accesses no file. Raises `ConfigurationError` that names the invalid part of the URL.
     """
     if not isinstance(url, str):
-        raise ConfigurationError(f"the log is {url!r}, which is no URL: {_KINDS}")
+        raise ConfigurationError(f"the log is {url!r}, which is not a URL: {_KINDS}")
     scheme, colon, rest = url.partition(":")
     if not colon:
         raise ConfigurationError(f"the log's URL {url!r} has no scheme before a colon: {_KINDS}")
@@ -57,11 +56,12 @@ def open_log(url: str) -> tuple[Log, Members]:
     if scheme in _SHARED:
         return _SHARED[scheme](url)
     # Other URLs may hold a password, so only the scheme is shown.
-    meant = scheme.strip(" \t\r\n\"'").lower().partition("+")[0]
-    if meant in ("memory", "sqlite", *_SHARED):
+    intended = scheme.strip(" \t\r\n\"'").lower().partition("+")[0]
+    if intended in ("memory", "sqlite", *_SHARED):
         raise ConfigurationError(
-            f"the log's URL begins with {scheme + colon!r}: write {meant}: in small letters, "
-            "without the name of a driver, and without quotes or spaces around the URL"
+            f"the log's URL begins with {scheme + colon!r}: write {intended}: in lower "
+            "case, without "
+            "the name of a driver, and without quotes or spaces around the URL"
         )
     if scheme in _NOT_BUILT:
         raise ConfigurationError(
@@ -71,7 +71,7 @@ def open_log(url: str) -> tuple[Log, Members]:
 
 
 def file_of(url: str) -> Path | None:
-    """The file of a log that is one, else None; raises `ConfigurationError` as `open_log` does."""
+    """Return the path of an SQLite log, or None for other logs. Raises like `open_log`."""
     from syncpoint.coordinator.log.sqlite import SQLiteLog
 
     log, _ = open_log(url)
@@ -109,9 +109,9 @@ def _etcd(url: str) -> tuple[Log, Members]:
     from syncpoint.coordinator.log.etcd import EtcdLog
     from syncpoint.coordinator.members.shared import SharedMembers
 
-    place = EtcdPlace.parse(url)
-    log = EtcdLog(place)
-    return log, SharedMembers(place.prefix, log.guarded(partial(Etcd, place)))
+    location = EtcdPlace.parse(url)
+    log = EtcdLog(location)
+    return log, SharedMembers(location.prefix, log.guarded(partial(Etcd, location)))
 
 
 def _zookeeper(url: str) -> tuple[Log, Members]:
@@ -120,9 +120,9 @@ def _zookeeper(url: str) -> tuple[Log, Members]:
     from syncpoint.coordinator.zookeeper.client import ZooKeeper
     from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
 
-    place = ZooKeeperPlace.parse(url)
-    log = ZooKeeperLog(place)
-    return log, SharedMembers(place.prefix, log.guarded(partial(ZooKeeper, place)))
+    location = ZooKeeperPlace.parse(url)
+    log = ZooKeeperLog(location)
+    return log, SharedMembers(location.prefix, log.guarded(partial(ZooKeeper, location)))
 
 
 def _consul(url: str) -> tuple[Log, Members]:
@@ -131,9 +131,9 @@ def _consul(url: str) -> tuple[Log, Members]:
     from syncpoint.coordinator.log.consul import ConsulLog
     from syncpoint.coordinator.members.shared import SharedMembers
 
-    place = ConsulPlace.parse(url)
-    log = ConsulLog(place)
-    return log, SharedMembers(place.prefix, log.guarded(partial(Consul, place)))
+    location = ConsulPlace.parse(url)
+    log = ConsulLog(location)
+    return log, SharedMembers(location.prefix, log.guarded(partial(Consul, location)))
 
 
 def _postgresql(url: str) -> tuple[Log, Members]:
@@ -153,8 +153,8 @@ def _paxos(url: str) -> tuple[Log, Members]:
     from syncpoint.coordinator.paxos.client import Paxos
     from syncpoint.coordinator.paxos.place import PaxosPlace
 
-    place = PaxosPlace.parse(url)
-    return PaxosLog(place), SharedMembers(PREFIX, partial(Paxos, place))
+    location = PaxosPlace.parse(url)
+    return PaxosLog(location), SharedMembers(PREFIX, partial(Paxos, location))
 
 
 _SHARED: dict[str, Callable[[str], tuple[Log, Members]]] = {
@@ -168,15 +168,16 @@ _SHARED: dict[str, Callable[[str], tuple[Log, Members]]] = {
     "consul": _consul,
     "consuls": _consul,
 }
-"""By the scheme: the logs that machines share."""
+"""Factories of the logs that several machines can share, by URL scheme."""
 
 
 def _path(rest: str) -> str:
     url = f"sqlite:{rest}"
-    for mark in "?#":
-        if mark in rest:
+    for separator in "?#":
+        if separator in rest:
             raise ConfigurationError(
-                f"the log's URL {url} has {rest[rest.index(mark) :]!r} after its path: an SQLite "
+                f"the log's URL {url} has {rest[rest.index(separator) :]!r} after its "
+                "path: an SQLite "
                 "log takes no options there"
             )
     if not rest.startswith("///"):

@@ -1,17 +1,17 @@
-"""PORT: the decision log, a write-once register for each transaction.
+"""Interface of the decision log, which holds a write-once register for each transaction.
 
-One primitive carries the safety of everything: *record unless a record stands; return the one that
-stands*. First writer wins, everybody obeys. `propose` is one atomic step of the log: the horizon,
-the claims and the register are compared and written together.
+All safety depends on one primitive: *write a record unless one exists, and return the stored
+record*. The first writer wins, and every process follows its decision. `propose` compares the
+horizon, the claims and the register and writes them in one atomic step.
 
-What every implementation promises, and `tests/conformance` checks:
+Every implementation guarantees the following, and `tests/conformance` checks it:
 
-* An answer is durable: it survives `kill -9` of everything and a power cut.
-* An exception (`LogUnavailable`) is indefinite: the proposal may stand. Propose again and compare.
-* Absent is not permission: `read` returning no record never means abort.
-* `read` and `read_key` are linearizable: they see every answer given before they were called.
+* A result is durable: it survives `kill -9` of every process and a power failure.
+* After `LogUnavailable` the proposal may or may not be recorded. Propose again and compare.
+* A missing record never means abort.
+* `read` and `read_key` are linearizable: they see every write acknowledged before the call.
 
-`DecisionLog` is what a transaction needs; `Housekeeping` what the sweep needs to forget safely.
+Transactions use `DecisionLog`. The recovery sweep uses `LogMaintenance` to purge records safely.
 """
 
 from __future__ import annotations
@@ -39,21 +39,23 @@ from syncpoint.coordinator.model import (
 )
 
 PAGE = 1_000
-"""How many records are read or forgotten in one step."""
+"""Number of records that are read or purged in one request."""
 
 LASTING_MS = 2**40
-"""The time of an attempt that is never forgotten; whoever names it replaces it some day."""
+"""Timeout of an attempt that is never purged. Such an attempt is only ever replaced."""
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A decision to record. `claims`, `attachment` and `sagas` are written only with a commit.
+    """A decision to record, with the data that is written atomically with it.
 
-    The attachment is kept beside each claim too, and outlives the record there. The sagas begin
-    with the commit, and a delegated decision's once the answer is a commit; an id that is taken
-    refuses the proposal as a held claim does. A commit is recorded only while each of the `locks`
-    has its ticket; none of them is written.
-
-    `ended` is a branch that commits with the very write that records this.
+    Attributes:
+        claims: Keys that the transaction takes. Written only with a commit.
+        attachment: Written only with a commit. It is also stored with each claim, where it outlives
+            the record.
+        sagas: Sagas that start with the commit, or once the last resource of a delegated decision
+            commits. A saga id that is taken rejects the proposal like a held claim.
+        locks: A commit is recorded only if each lock still has its ticket. Locks are not written.
+        ended: A branch that commits in the same write that records the decision.
     """
 
     transaction: TransactionId
@@ -66,10 +68,12 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """What stands under an id.
+    """The stored decision of a transaction and its progress.
 
-    `ended` are the named branches whose ending was marked, `answer` a last resource's answer. Of
-    what it aborted no marks are kept: it is finished.
+    Attributes:
+        answer: The outcome of the last resource of a delegated decision, once it is recorded.
+        ended: The branches that are marked complete. Empty if the last resource aborted, because
+            the record is then finished.
     """
 
     transaction: TransactionId
@@ -80,12 +84,12 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def unresolved(self) -> bool:
-        """The last resource's answer is not recorded yet."""
+        """True if the decision is delegated and the last resource's outcome is not recorded."""
         return self.decision.verdict is Verdict.DELEGATED and self.answer is None
 
     @property
     def finished(self) -> bool:
-        """Nothing is left to do for any named branch."""
+        """True if no branch listed in the decision remains to be completed."""
         if self.unresolved:
             return False
         if self.decision.verdict is Verdict.ABORT or self.answer is Verdict.ABORT:
@@ -94,22 +98,27 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Stands(msgspec.Struct, frozen=True):
-    """`record` stands, whoever wrote it; `ours` tells that this proposal wrote it."""
+    """Result of a proposal for which the log holds a decision.
+
+    Attributes:
+        record: The stored decision, which may differ from the proposed one.
+        created: True if this proposal wrote the record.
+    """
 
     record: Record
     ours: bool
 
 
 class BelowHorizon(msgspec.Struct, frozen=True):
-    """Nothing stands and nothing can be recorded under this id any more."""
+    """Result of a proposal whose id is below the horizon: it has no record and can get none."""
 
     horizon: TransactionId
 
 
 class ClaimHeld(msgspec.Struct, frozen=True):
-    """Nothing was recorded: another transaction holds the claim.
+    """Result of a proposal that was rejected because another transaction holds a claim.
 
-    For the `claim` of a `SagaStart` the holder is the run that has the id.
+    For the `claim` of a `SagaStart`, the holder is the run that has the saga's id.
     """
 
     claim: Claim
@@ -117,7 +126,7 @@ class ClaimHeld(msgspec.Struct, frozen=True):
 
 
 class LockGone(msgspec.Struct, frozen=True):
-    """Nothing was recorded: the lock, here as its claim, has another ticket by now, or none."""
+    """Result of a proposal that was rejected because a lock has another ticket, or none."""
 
     claim: Claim
 
@@ -126,17 +135,18 @@ Answer = Stands | BelowHorizon | ClaimHeld | LockGone
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """The record under an id, if any, and the horizon at the same moment."""
+    """The record of a transaction, if any, and the horizon, read atomically."""
 
     record: Record | None
     horizon: TransactionId
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """The current attempt under a key: who else comes waits for it as long as its owner may take.
+    """The current attempt under a key. Other callers wait for it until it times out.
 
-    `timeout_ms` is the time that its owner gave it, counted from the time in its id. When `member`,
-    its owner, is dead nobody needs to wait.
+    Attributes:
+        timeout_ms: The timeout that the owner set, counted from the time in the transaction id.
+        member: The owner. If it is dead, other callers need not wait.
     """
 
     transaction: TransactionId
@@ -145,11 +155,14 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class KeyState(msgspec.Struct, frozen=True):
-    """What stands under a key at one moment.
+    """Snapshot of the state of a key.
 
-    `holder` holds the claim. It has committed if `committed` says so, and then `attachment` is its
-    commit's; otherwise it is delegated and its last resource's answer is not recorded yet.
-    `attempt` is the one named last, which may have ended long ago.
+    Attributes:
+        holder: The transaction that holds the claim.
+        committed: True if the holder committed. Otherwise a holder's decision is delegated and the
+            outcome of its last resource is not recorded yet.
+        attachment: The attachment of the holder's commit.
+        attempt: The most recent attempt, which may have ended long ago.
     """
 
     holder: TransactionId | None = None
@@ -159,9 +172,10 @@ class KeyState(msgspec.Struct, frozen=True):
 
 
 class Unreadable(msgspec.Struct, frozen=True):
-    """A record that cannot be decoded. It parks its own transaction and stops no other.
+    """A record that cannot be decoded. It parks its own transaction and affects no other.
 
-    It is neither absent nor ever deleted: `propose` and `read` of its id raise `RecordUnreadable`.
+    It never counts as absent and is never deleted. `propose` and `read` raise `RecordUnreadable`
+    for its id.
     """
 
     transaction: TransactionId
@@ -169,24 +183,26 @@ class Unreadable(msgspec.Struct, frozen=True):
 
 
 class RecordUnreadable(LogUnavailable):
-    """What stands under this id cannot be decoded here; of all others the log answers.
+    """The record of one transaction cannot be decoded; the rest of the log is available.
 
-    As after any other `LogUnavailable` nothing may be presumed of the transaction.
+    As after any `LogUnavailable`, the outcome of the transaction must not be presumed.
     """
 
 
 class Page(msgspec.Struct, frozen=True):
-    """Part of a scan in the order of ids; `after` continues it and is None at the end."""
+    """One page of a scan in id order. `after` is the cursor, or None on the last page."""
 
     records: tuple[Record | Unreadable, ...]
     after: TransactionId | None
 
 
 class LogIdentity(msgspec.Struct, frozen=True):
-    """`id` is drawn at the log's first opening and kept for ever, also by its backups.
+    """The identity of a decision log.
 
-    The log knows of all that was decided since `created_ms`, where its horizon began: its first
-    opening, or the last time that a backup was restored.
+    Attributes:
+        id: Generated when the log is created. It never changes, and backups keep it.
+        created_ms: The initial horizon: the time of creation or of the last restore. The log has
+            seen every decision since then.
     """
 
     id: LogId
@@ -196,17 +212,19 @@ class LogIdentity(msgspec.Struct, frozen=True):
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """A named branch of a commit has acknowledged its ending."""
+    """A note that one branch of a committed transaction has completed."""
 
     transaction: TransactionId
     branch: BranchId
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """A branch that needs a person: it is quarantined, or ended against the decision.
+    """A branch that needs an operator: it is quarantined, or its outcome contradicts the decision.
 
-    `kind` None is quarantine: prepared below the horizon without a record. `gid` is the text of the
-    branch's xid, `noticed_ms` the first sight by the clock of who noticed.
+    Attributes:
+        gid: The branch's xid as text.
+        kind: None for a quarantined branch, which is prepared below the horizon without a record.
+        noticed_ms: When it was first detected, by the clock of the detecting process.
     """
 
     gid: str
@@ -217,10 +235,10 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class Word(msgspec.Struct, frozen=True):
-    """What a person said about a branch or a transaction, write-once.
+    """An operator's write-once decision about a branch or a transaction.
 
-    `subject` is a branch's gid or a transaction's id. `verdict` None acknowledges and orders
-    nothing. `by` is who said it, `given_ms` when, by the clock of who wrote it down.
+    `subject` is a branch's gid or a transaction id. A `verdict` of None is only an acknowledgement.
+    `by` names the operator, and `given_ms` is the time by the clock of the recording process.
     """
 
     subject: str
@@ -231,10 +249,12 @@ class Word(msgspec.Struct, frozen=True):
 
 
 class Resource(msgspec.Struct, frozen=True):
-    """A participant known to the log: the horizon waits for what its sweep has seen.
+    """A participant that is registered in the log. The horizon waits for its sweeps.
 
-    The latest completed scan, begun at `swept_ms`, saw no branch of ours older than `clear` but
-    named branches of unfinished commits, and quarantined ones.
+    Attributes:
+        clear: The low watermark. The latest completed scan found no older branch of this log,
+            except branches of unfinished commits and quarantined ones.
+        swept_ms: When that scan started.
     """
 
     name: str
@@ -244,180 +264,189 @@ class Resource(msgspec.Struct, frozen=True):
 
 
 class DecisionLog(Protocol):
-    """The register. Every method raises `LogUnavailable` when the log does not answer."""
+    """The log operations that transactions use. Every method can raise `LogUnavailable`."""
 
     async def open(self) -> LogIdentity:
-        """Open or create. Raises `ConfigurationError` naming what is wrong and the fix."""
+        """Open or create the log. Raises `ConfigurationError` with the cause and the fix."""
 
     async def close(self) -> None:
-        """Finish what was accepted, then release everything. Closing twice is harmless."""
+        """Complete accepted requests, then release all resources. Idempotent."""
 
     def propose(self, proposal: Proposal) -> Awaitable[Answer]:
-        """Record unless a record stands; the answer is durable when it is returned.
+        """Record a decision unless the transaction has one. The result is durable.
 
-        A future is as good as a coroutine here, and needs no task of its own. What is wrong is
-        raised by awaiting it.
+        An implementation may return a future, which needs no task. Errors are raised when the
+        result is awaited.
 
-        A standing record is returned even below the horizon and whoever holds the claims. Only then
-        come the refusals: the horizon's, the claims', the sagas', and the locks'.
+        An existing record is returned even if it is below the horizon or a claim is held. Otherwise
+        the horizon, the claims, the saga ids and the locks are checked in that order.
         """
 
     def record_answer(
         self, transaction: TransactionId, answer: Verdict
     ) -> Awaitable[Verdict | None]:
-        """Write a last resource's answer beside its delegated decision; the first one stands.
+        """Record the outcome of the last resource of a delegated decision. The first write wins.
 
-        A future or a coroutine, as of `propose`. Returns what stands; None when no record stands
-        any more, because others resolved it and it was forgotten. ABORT also frees the
-        transaction's claims, in the same step. Raises `ProtocolError` if another decision stands,
-        or for an answer that is none.
+        ABORT also releases the transaction's claims, atomically. Like `propose`, this may return a
+        future.
+
+        Returns:
+            The stored outcome, or None if another process resolved the record and it was purged.
+
+        Raises:
+            ProtocolError: The decision is not delegated, or `answer` is neither COMMIT nor ABORT.
         """
 
     async def read(self, transaction: TransactionId) -> Reading:
-        """What stands under an id; above the horizon absence means that nothing is recorded yet."""
+        """Read a transaction's record. Above the horizon, no record means not decided yet."""
 
     async def read_key(self, claim: Claim) -> KeyState:
-        """Who holds the claim, with what result, and the attempt named last."""
+        """Return the holder of a claim, its result, and the most recent attempt."""
 
     async def name_attempt(
         self, claim: Claim, attempt: Attempt, expected: TransactionId | None
     ) -> KeyState:
-        """Name the current attempt under a key, if nobody holds it and `expected` is named now.
+        """Atomically set the attempt of a key, if the key is not held and `expected` is current.
 
-        `expected` None stands for no name. One atomic step, durable when it returns what stands
-        afterwards: the attempt may prepare only if that is itself, with no holder. Otherwise
-        nothing was written; the name may also be gone, by its retention. Asking again after
-        `LogUnavailable` is safe.
+        Retrying after `LogUnavailable` is safe.
 
-        `expected` must be unable to commit: its abort stands recorded, or it was refused below the
-        horizon. The log does not look.
+        Args:
+            claim: The key.
+            attempt: The new attempt.
+            expected: The current attempt, or None if there must be none. It must be unable to
+                commit: its abort is recorded, or it was rejected below the horizon. The log does
+                not check this.
+
+        Returns:
+            The durable state after the call. The attempt may prepare only if it is the current one
+            and there is no holder. Otherwise nothing was written; the expected attempt may also
+            have been purged.
         """
 
 
 class Housekeeping(Protocol):
-    """Marks, retention and the horizon. None of it decides anything.
+    """Log operations for completion marks, retention and the horizon. None decides a transaction.
 
-    The rules that make forgetting safe are enforced in here, each in one log transaction: the
-    horizon only rises; a record is deleted only when it is finished and below the horizon; claims
-    have a retention of their own.
+    Each operation enforces the rules that make purging safe within one log transaction: the horizon
+    only rises, a record is deleted only if it is finished and below the horizon, and claims have
+    their own retention period.
     """
 
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
     ) -> Page:
-        """The next `limit` records after an id, in the order of ids."""
+        """Return up to `limit` records after an id, in id order."""
 
     async def finish(self, marks: Sequence[Mark]) -> None:
-        """Mark branches as ended; a mark of what the record does not name is passed over.
+        """Mark branches as complete. Branches that the record does not list are ignored.
 
-        Lazy: losing a mark costs a repeated commit, nothing else.
+        Marks may be written lazily: a lost mark only causes a repeated commit.
         """
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
-        """Raise the horizon unless it is higher already; durable when it returns what stands."""
+        """Raise the horizon unless it is already higher, and return its durable value."""
 
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        """Delete up to `limit` finished records below the horizon; returns how many.
+        """Delete up to `limit` finished records below the horizon, and return how many.
 
-        Claims with their attachments, and names of attempts that are not lasting, go when their
-        transaction began before `claims_before_ms` and below the horizon: up to `limit` of each.
-        The oldest go first. A claim stays as long as the record of its holder, which may still be
-        unresolved; that of a saga's step stays until its run is forgotten. A record that cannot be
-        read is passed over: it stays for good.
+        Also delete up to `limit` claims (with their attachments) and `limit` non-permanent attempts
+        whose transactions started before `claims_before_ms` and are below the horizon, oldest
+        first. A claim is kept as long as its holder's record, which may be unresolved. The claim of
+        a saga step is kept until its run is purged. An undecodable record is never deleted.
         """
 
     async def register(self, name: str, identity: str, now_ms: int) -> Resource:
-        """Make the horizon wait for a resource; keeps what is known of it.
+        """Register a resource so that the horizon waits for it. Existing state is kept.
 
-        A new one counts as swept at `now_ms` with nothing seen clear, so that the horizon waits for
-        its first sweep as long as it would for a later one.
+        A new resource counts as swept at `now_ms` with its low watermark at the horizon, so the
+        horizon waits as long for the first sweep as for a later one.
 
-        Raises `ConfigurationError` if the name stands for another identity and an unfinished commit
-        still names it; otherwise the name is given to the new identity.
+        Raises:
+            ConfigurationError: The name has another identity and an unfinished commit refers to it.
+                Without such a commit, the name is reassigned to the new identity.
         """
 
     async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
-        """Publish what a sweep of a resource saw whose scan began at `swept_ms`.
+        """Store the low watermark found by a sweep whose scan started at `swept_ms`.
 
-        The latest scan stands, also where it saw more left to do than the one before. Raises
-        `ProtocolError` for a resource that is not registered.
+        The latest scan wins, even if its watermark is lower. Raises `ProtocolError` if the resource
+        is not registered.
         """
 
     async def resources(self) -> Sequence[Resource]:
-        """All registered resources."""
+        """Return all registered resources."""
 
     async def remember(self, name: str, past: str) -> None:
-        """Keep what a participant knows of its resource's past, in place of what it knew before."""
+        """Store or replace a participant's metadata, such as its incarnation history."""
 
     async def remembered(self) -> Mapping[str, str]:
-        """What was kept last, by the names of participants."""
+        """Return all participant metadata by name."""
 
     def exchange(self, name: str, past: str, expected: str | None) -> Awaitable[str]:
-        """The same as `remember` if `expected` is what is kept now; None stands for nothing.
+        """Atomically replace a participant's metadata if it equals `expected` (None: absent).
 
-        One atomic step, durable when it returns what is kept afterwards. Asking again after
-        `LogUnavailable` is safe, and may find what was asked for before.
+        Returns the durable value after the call. Retrying after `LogUnavailable` is safe, and may
+        find that the earlier call was applied.
         """
 
     async def report(self, incident: Incident) -> None:
-        """Keep an incident; the first report of a gid stands."""
+        """Store an incident. The first report for a gid wins."""
 
     async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, Attempt]:
-        """The next `limit` names of attempts under the keys of a space behind `after`, by key.
+        """Return up to `limit` attempts in a key space whose keys follow `after`, in key order.
 
-        They come in the order of keys; the empty one is before all others.
+        An empty `after` starts at the beginning.
         """
 
     async def incidents(self) -> Sequence[Incident]:
-        """All incidents that nobody has acknowledged, oldest first."""
+        """Return all unacknowledged incidents, oldest first."""
 
     async def acknowledge(self, gid: str) -> bool:
-        """A person has dealt with it: drop the incident and mark its branch ended, if named."""
+        """Delete an incident that an operator has handled, and mark its branch complete."""
 
     async def give_word(self, word: Word) -> Word:
-        """Record a person's word unless one stands for its subject; returns the one that stands.
+        """Durably record an operator decision unless one exists; return the stored one.
 
-        Durable when it returns. Words are never forgotten: people give few of them, and each is
-        the evidence of why a branch ended as it did. It decides nothing by itself, and neither
-        drops an incident nor marks a branch.
+        Operator decisions are never purged: they are rare, and each explains the outcome of a
+        branch. Recording one does not resolve a branch, delete an incident or write a mark.
         """
 
     async def words(self) -> Sequence[Word]:
-        """All words ever given, oldest first."""
+        """Return all operator decisions, oldest first."""
 
 
 class Log(DecisionLog, Housekeeping, Protocol):
-    """A whole decision log. `watch` is shown how long each answer takes."""
+    """A complete decision log. `watch`, if set, measures the latency of each request."""
 
     watch: Watch | None
 
     @property
     def full(self) -> str:
-        """Why it takes nothing just now, as far as is known without asking; else empty."""
+        """The reason why the log is known to be full, or an empty string. Does no I/O."""
 
 
 @runtime_checkable
 class CarriedLog(Protocol):
-    """A log in a database, whose other transactions there can record a decision themselves."""
+    """A log in a database, where a participant's own transaction can record the decision."""
 
     @property
     def home(self) -> Home | None:
-        """None while it is not known."""
+        """The location of the log, or None if it is not known yet."""
 
     def written(self, proposal: Proposal) -> Write:
-        """What records a proposal as a part of any transaction there, as `propose` would."""
+        """Return a write that records the proposal like `propose`, inside any transaction."""
 
     async def refusal(self, proposal: Proposal) -> Answer | None:
-        """What stands in the way of a proposal that was not recorded; None if nothing does."""
+        """Return the reason why a proposal was not recorded, or None if nothing blocks it."""
 
     def note_carried(self, transaction: TransactionId) -> None:
-        """Note that such a transaction has durably committed the decision on `transaction`."""
+        """Note that a participant's transaction has durably committed this decision."""
 
 
 async def every_record(
     log: Housekeeping, *, unfinished_only: bool = True
 ) -> AsyncIterator[Record | Unreadable]:
-    """A whole scan, in the order of ids, a page at a time."""
+    """Yield the records in id order, reading one page at a time."""
     after: TransactionId | None = None
     while True:
         page = await log.scan(after, PAGE, unfinished_only=unfinished_only)

@@ -1,15 +1,15 @@
-"""Decisions and ids <-> bytes, as every decision log stores them.
+"""Binary encoding of decisions and ids, shared by all decision logs.
 
-A record begins with one byte, the version of its format; a MessagePack array follows. What the
-place of a record implies (its log and its transaction) is not repeated in it, and ids are stored as
-the bytes that their digits name, so that the order of packed ids is the order of ids.
+A record is one byte with the format version, followed by a MessagePack array. The log id and the
+transaction id follow from the record's key and are not repeated. Ids are stored as raw bytes, which
+sort in the same order as their text.
 
-The last element of the array is a checksum of everything before it and of the transaction's id: a
-changed bit could otherwise name another branch, and the one that was meant would be rolled back.
+The last element of the array is a checksum of the preceding bytes and the transaction id. Without
+it, a flipped bit could name another branch, and the intended one would be rolled back.
 
-A later version may add fields before the checksum: decoding ignores what it does not know, and a
-log never rewrites the bytes of a record, so nothing is lost by an older program. Whatever cannot be
-encoded or decoded raises `ValueError` saying why.
+Later versions may add fields before the checksum. Decoding ignores unknown fields and a log never
+rewrites a record, so an older release loses nothing. Encoding and decoding failures raise
+`ValueError` with the reason.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ BRANCH_BYTES = 8
 
 
 class _Part(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a branch holds besides its ids."""
+    """The fields of a branch other than its ids."""
 
     participant: str
     token: bytes
 
 
 class _Body(msgspec.Struct, array_like=True, frozen=True):
-    """How a record is laid out; `encode` writes plain tuples of the same layout, for speed.
+    """The layout of a record. For speed, `encode` writes plain tuples with the same layout.
 
-    `ids` holds the member and the id of each branch, sixteen bytes together, in the order of
-    `parts`; those of the last resource come at the end.
+    `ids` holds the member id and the branch id of each branch, 16 bytes together, in the order of
+    `parts`. The last resource's ids come last.
     """
 
     verdict: Verdict
@@ -68,10 +68,11 @@ _decoder = msgspec.msgpack.Decoder(_Body)
 def encode(
     decision: Decision, attachment: bytes, *, log: LogId, transaction: TransactionId
 ) -> bytes:
-    """The bytes of a record of this log under this id, at most `RECORD_BYTES_MAX`.
+    """Encode a decision into at most `MAX_RECORD_BYTES` bytes.
 
-    Raises `ValueError` for a branch of another log or transaction, for ids that are not in their
-    canonical form, and for a record that is too large; nothing has been recorded then.
+    Raises:
+        ValueError: A branch belongs to another log or transaction, an id is not in canonical form,
+            or the record is too large.
     """
     last = decision.last_resource
     branches = decision.branches if last is None else (*decision.branches, last)
@@ -103,9 +104,9 @@ def encode(
 
 
 def decode(data: bytes, *, log: LogId, transaction: TransactionId) -> tuple[Decision, bytes]:
-    """The decision and the attachment that `encode` was given.
+    """Decode a record into its decision and attachment.
 
-    Raises `ValueError` for bytes that this version of the program cannot read.
+    Raises `ValueError` if this release cannot read the data.
     """
     body = _body(data, transaction)
     parts = body.parts if body.last_resource is None else (*body.parts, body.last_resource)
@@ -129,25 +130,26 @@ def decode(data: bytes, *, log: LogId, transaction: TransactionId) -> tuple[Deci
 
 
 def verdict_of(data: bytes, *, transaction: TransactionId) -> Verdict:
-    """The verdict alone, for less; raises `ValueError` where `decode` does."""
+    """Decode only the verdict, which is cheaper than `decode` and raises the same errors."""
     return _body(data, transaction).verdict
 
 
 def checksum(data: bytes, transaction: TransactionId) -> bytes:
-    """What follows `data` in a record of this transaction."""
+    """Return the checksum that follows `data` in this transaction's record."""
     return zlib.crc32(data, zlib.crc32(transaction.encode())).to_bytes(_CHECKSUM_BYTES, "big")
 
 
 def _body(data: bytes, transaction: TransactionId) -> _Body:
     if data[:1] != _VERSION:
-        found = f"format {data[0]}" if data else "no bytes"
+        description = f"format {data[0]}" if data else "no bytes"
         raise ValueError(
-            f"the record of transaction {transaction} has {found}, and this version of Syncpoint "
+            f"the record of transaction {transaction} has {description}, and this version "
+            "of Syncpoint "
             f"reads format {FORMAT_VERSION}: it is damaged, or a newer version wrote it"
         )
     try:
         if _is_changed(data, transaction):
-            raise ValueError("its checksum is another one")
+            raise ValueError("checksum mismatch")
         body = _decoder.decode(memoryview(data)[1:])
         count = len(body.parts) + (body.last_resource is not None)
         if len(body.ids) != 2 * BRANCH_BYTES * count:
@@ -162,7 +164,7 @@ def _is_changed(data: bytes, transaction: TransactionId) -> bool:
 
 
 def pack_transaction(transaction: TransactionId) -> bytes:
-    """Sixteen bytes in the order of ids; raises `ValueError` for what is not an id."""
+    """Pack a transaction id into 16 order-preserving bytes. Raises `ValueError` if invalid."""
     packed = _from_hexadecimal(transaction.replace("-", ""))
     if len(packed) != TRANSACTION_BYTES:
         raise ValueError(f"{transaction!r} is not a transaction id: it needs 32 digits")
@@ -170,7 +172,7 @@ def pack_transaction(transaction: TransactionId) -> bytes:
 
 
 def unpack_transaction(packed: bytes) -> TransactionId:
-    """The id that `pack_transaction` was given."""
+    """Reverse `pack_transaction`."""
     if len(packed) != TRANSACTION_BYTES:
         raise ValueError(f"a transaction id has {TRANSACTION_BYTES} bytes, not {len(packed)}")
     digits = packed.hex()
@@ -180,7 +182,7 @@ def unpack_transaction(packed: bytes) -> TransactionId:
 
 
 def pack_branches(branches: Sequence[BranchId | MemberId]) -> bytes:
-    """Eight bytes for each; raises `ValueError` for an id that is not in its canonical form."""
+    """Pack ids into eight bytes each. Raises `ValueError` if one is not in canonical form."""
     digits = " ".join(branches)
     packed = _from_hexadecimal(digits)
     if packed.hex(" ", BRANCH_BYTES) != digits:
@@ -189,7 +191,7 @@ def pack_branches(branches: Sequence[BranchId | MemberId]) -> bytes:
 
 
 def unpack_branch(packed: bytes) -> BranchId:
-    """One of the ids that `pack_branches` was given."""
+    """Unpack one of the ids packed by `pack_branches`."""
     if len(packed) != BRANCH_BYTES:
         raise ValueError(f"a branch id has {BRANCH_BYTES} bytes, not {len(packed)}")
     return BranchId(packed.hex())
@@ -199,4 +201,4 @@ def _from_hexadecimal(digits: str) -> bytes:
     try:
         return bytes.fromhex(digits)
     except ValueError as error:
-        raise ValueError(f"{digits!r} is no id: {error}") from error
+        raise ValueError(f"{digits!r} is not a valid id: {error}") from error

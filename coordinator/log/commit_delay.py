@@ -1,10 +1,10 @@
-"""How long a write of the log waits for others that could go with it.
+"""Group commit: delay a log write so that concurrent writes can share it.
 
-Each write has a price of its own, whatever is in it: a thread of this process or a server is woken,
-and wakes it again, which costs a busy one more than the decisions do (docs/performance.md). So its
-next write waits for some turns of the event loop, as with PostgreSQL's `commit_delay`, if several
-callers shared the last one: who is alone never waits. Turns are short while there is little to do,
-and there is no timer that could ring late.
+Every write has a fixed cost: it wakes a thread or a server, which then wakes the caller. In a busy
+process that costs more than the decisions themselves (docs/performance.md). If several callers
+shared the previous write, the next one therefore waits for a few event loop iterations, like
+PostgreSQL's `commit_delay`. A single caller never waits. Iterations are short under light load, and
+there is no timer that could fire late.
 """
 
 from __future__ import annotations
@@ -15,30 +15,33 @@ from collections.abc import Callable
 TURNS_A_SIBLING = 10
 TURNS_MOST = 50
 SECONDS_MOST = 0.005
-"""After so much time the write leaves, at the end of the turn in which it has passed."""
+"""Seconds after which the write is sent, at the end of the current loop iteration."""
 
 
 class CommitDelay:
-    """Of the writes of one event loop. `siblings` is how many callers shared the last one with its
-    first."""
+    """The group commit delay of one event loop.
+
+    Attributes:
+        siblings: The number of callers that shared the previous write, minus one.
+    """
 
     def __init__(self) -> None:
         self.siblings = 0
 
-    def wait(self, leave: Callable[[], object]) -> None:
-        """Call `leave` as soon as the write is to leave: at once if the last one was alone."""
+    def wait(self, flush: Callable[[], object]) -> None:
+        """Call `flush` after the delay, or immediately if the previous write had one caller."""
         loop = asyncio.get_running_loop()
-        turns = min(TURNS_A_SIBLING * self.siblings, TURNS_MOST)
-        self._look(loop, turns, loop.time() + SECONDS_MOST, leave)
+        iterations = min(TURNS_A_SIBLING * self.siblings, TURNS_MOST)
+        self._look(loop, iterations, loop.time() + SECONDS_MOST, flush)
 
     def _look(
         self,
         loop: asyncio.AbstractEventLoop,
-        turns: int,
-        until: float,
-        leave: Callable[[], object],
+        iterations: int,
+        deadline: float,
+        flush: Callable[[], object],
     ) -> None:
-        if turns and loop.time() < until:
-            loop.call_soon(self._look, loop, turns - 1, until, leave)
+        if iterations and loop.time() < deadline:
+            loop.call_soon(self._look, loop, iterations - 1, deadline, flush)
         else:
-            leave()
+            flush()

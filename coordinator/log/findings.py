@@ -1,4 +1,4 @@
-"""What `syncpoint check` says of any decision log, once its keys or tables have been read."""
+"""Findings of `syncpoint check` that are common to all log backends."""
 
 from __future__ import annotations
 
@@ -18,49 +18,51 @@ from syncpoint.coordinator.participant import Finding, Level
 
 
 def must(subject: str, message: str, fix: str) -> Finding:
-    """Something without which transactions are unsafe, or cannot run."""
+    """Build a finding for a problem that makes transactions unsafe or impossible."""
     return Finding(subject, Level.MUST_CHANGE, message, fix)
 
 
 def age(seconds: float) -> str:
-    """For people: hours, minutes and seconds."""
+    """Format a duration as hours, minutes and seconds."""
     return str(timedelta(seconds=round(seconds)))
 
 
 def of_clock(horizon: TransactionId) -> Iterator[Finding]:
-    """Ids are drawn by the clock, and none may be drawn below the horizon."""
+    """Report a local clock that is behind the horizon, since new ids are derived from it."""
     ahead = id_time_ms(horizon) / 1000 - time.time()
     if ahead >= 0:
         yield must(
             "clock",
-            f"this machine's clock is {age(ahead)} behind the log's horizon: nothing can begin",
-            "set the clock right, and let it follow a time server (NTP); if it is right and "
-            "another was ahead, run `syncpoint log restored --clock-was-ahead`",
+            f"this machine's clock is {age(ahead)} behind the log's horizon: no transaction can "
+            "start",
+            "correct the clock and synchronize it with NTP; if it is right and another was "
+            "ahead, run `syncpoint log restored --clock-was-ahead`",
         )
 
 
 def of_unfinished(
     count: int, oldest: TransactionId | None, incidents: Sequence[Incident], settings: Settings
 ) -> Iterator[Finding]:
-    """Decisions whose branches have not all ended, and branches that wait for a person."""
-    told = f"{count} decisions have branches that have not ended"
+    """Report decisions with incomplete branches, and incidents that need an operator."""
+    message = f"{count} decisions have incomplete branches"
     seconds = 0.0
     if oldest is not None:
         seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
-        told += f", the oldest is {age(seconds)} old"
+        message += f", the oldest is {age(seconds)} old"
     if seconds > settings.timeout_max:
-        fix = "run `syncpoint recover`, which says what each of them waits for"
-        yield Finding("unfinished", Level.NOTE, told, fix)
+        fix = "run `syncpoint recover`, which reports what each of them waits for"
+        yield Finding("unfinished", Level.NOTE, message, fix)
     else:
-        yield Finding("unfinished", Level.OK, told)
-    of_servers = [incident for incident in incidents if is_server_incident(incident.gid)]
-    for incident in of_servers:
+        yield Finding("unfinished", Level.OK, message)
+    server_incidents = [incident for incident in incidents if is_server_incident(incident.gid)]
+    for incident in server_incidents:
         fix = f"acknowledge it with `{acknowledge_command(incident)}`"
         yield Finding(incident_kind(incident), Level.NOTE, incident.evidence, fix)
-    if branches := len(incidents) - len(of_servers):
+    if branches := len(incidents) - len(server_incidents):
         yield Finding(
             "incidents",
             Level.NOTE,
             f"{branches} branches ended against their decision or are quarantined",
-            "compare the databases and mend them by hand; `syncpoint recover` counts what is left",
+            "compare the databases and repair them manually; `syncpoint recover` counts what "
+            "remains",
         )

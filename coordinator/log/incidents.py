@@ -74,12 +74,12 @@ def format_time(unix_ms: int) -> str:
 
 
 def timeline_key(server: str) -> str:
-    """Return the metadata key of a server's `Timeline`."""
+    """Return the metadata key of a server's `ServerTimeline`."""
     return _TIMELINE + server
 
 
 def decode_timeline(stored: str | None) -> Timeline:
-    """Decode a stored `Timeline`; a missing or damaged one has number 0."""
+    """Decode a stored `ServerTimeline`; a missing or damaged one has number 0."""
     try:
         return msgspec.json.decode(stored or "{}", type=Timeline)
     except msgspec.MsgspecError:

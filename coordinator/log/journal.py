@@ -1,22 +1,23 @@
-"""PORT: the journals of sagas, kept by the decision log.
+"""Interface of the saga journals, which the decision log stores.
 
-A saga begins with a start record, write-once under the id that its caller gave it. The record draws
-the *run*, and all else carries that. The journal is the entries 0, 1, 2 … of the run, each written
-once: who appends entry n learns what stands there, and so whether somebody else has taken over.
+A saga starts with a write-once start record under the id that the caller chose. That record assigns
+the *run* id, which identifies all other data. The journal consists of the run's write-once entries
+0, 1, 2 and so on. A process that appends entry n gets the stored entry back, and so learns whether
+another process has taken over.
 
-What every implementation promises, and `tests/conformance` checks:
+Every implementation guarantees the following, and `tests/conformance` checks it:
 
-* Each method is one log transaction, whose answer is durable and sees every answer given before.
-* An exception (`LogUnavailable`) is indefinite: ask again and compare. Finding one's own start or
-  entry is then common, so writers put something into each that is theirs alone.
-* An entry is written only while its run's start record stands; start record, journal and the claims
-  of the run's steps are deleted together. Nothing here is subject to the horizon.
-* An id may outlive its run, with how that ended: nothing starts under it then.
-* Bodies and entries are opaque and come back as they were given. Whoever encodes them adds the
-  checksum by which damage is noticed, as `coordinator.log.codec` does.
+* Each method is one log transaction. It is durable and sees all earlier acknowledged writes.
+* After `LogUnavailable` the write may or may not be applied: retry and compare. A writer then often
+  finds its own start or entry, so it must put something unique into each.
+* An entry is written only while its run's start record exists. The start record, the journal and
+  the claims of the run's steps are deleted together. The horizon does not apply.
+* A saga id may outlive its run as a tombstone with the outcome, which prevents a new start.
+* Bodies and entries are opaque bytes. Their encoder must add a checksum to detect corruption, as
+  `coordinator.log.codec` does.
 
-A transaction can start sagas as well: `Proposal.sagas`. They begin with its commit, and if its
-decision is delegated, once the answer is a commit.
+A transaction can also start sagas, through `Proposal.sagas`. They start with its commit or, for a
+delegated decision, once the last resource has committed.
 """
 
 from __future__ import annotations
@@ -30,30 +31,30 @@ from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.model import Claim, RunId, SagaStart, TransactionId, parse_transaction_id
 
 ENTRY_BYTES_MAX = 1024 * 1024
-"""The most that a log takes as an entry, or as the body of a start record."""
+"""Maximum size of an entry, or of the body of a start record."""
 
 STEPS = "saga"
-"""The space of the claims that `step_claim` makes; they go with their run, not with the keys."""
+"""Key space of the claims from `step_claim`. They are purged with their run, not by age."""
 
 
 def step_claim(run: RunId, step: str, operation: str) -> Claim:
-    """What a commit takes that is an operation of a step: its work, or its compensation."""
+    """Return the claim that a step's action or compensation takes when it commits."""
     return Claim(STEPS, f"{run}/{step}/{operation}")
 
 
 def check_start(start: SagaStart, first: bytes | None = None) -> None:
-    """Raises `ProtocolError` for what no log can keep, with its first entry if it has one."""
+    """Raise `ProtocolError` if the start record and its first entry cannot be stored."""
     check_entry(start.body + (first or b""))
     try:
         if parse_transaction_id(start.run) != TransactionId(start.run):
             raise ValueError(f"run {start.run!r} is not in its canonical form")
         f"{start.saga}{start.definition}".encode()
     except ValueError as error:
-        raise ProtocolError(f"the log cannot keep saga {start.saga!r}: {error}") from error
+        raise ProtocolError(f"the log cannot store saga {start.saga!r}: {error}") from error
 
 
 def check_entry(entry: bytes) -> None:
-    """Raises `ProtocolError` for an entry, or a start's body, that is too long."""
+    """Raise `ProtocolError` if an entry, or the body of a start record, is too long."""
     if len(entry) > ENTRY_BYTES_MAX:
         raise ProtocolError(
             f"an entry of a journal has {len(entry)} bytes, and a log takes {ENTRY_BYTES_MAX}: "
@@ -62,10 +63,11 @@ def check_entry(entry: bytes) -> None:
 
 
 class SagaRun(msgspec.Struct, frozen=True):
-    """A run whose start record stands.
+    """A recorded run of a saga.
 
-    `entries` is how many stand, and so the number of the next one. `ended_ms` is when it ended, by
-    the clock of who wrote the last entry; None while it goes on.
+    Attributes:
+        entries: The number of entries, which is also the number of the next one.
+        ended_ms: When the run ended, by the clock of the last writer. None while it is in progress.
     """
 
     start: SagaStart
@@ -74,84 +76,90 @@ class SagaRun(msgspec.Struct, frozen=True):
 
     @property
     def is_forgotten(self) -> bool:
-        """Only its id is left, and the body that `Keep` made."""
+        """True for a tombstone: only the id and the body from a `TombstoneFactory` remain."""
         return self.ended_ms is not None and not self.entries
 
 
 Keep = Callable[[SagaRun, bytes], bytes | None]
-"""Gets a run that ended and its last entry. Returns the body to keep with its id, which is empty
-where a program has forgotten the run that knows of no such bodies; or None to let the id go."""
+"""Callback that takes an ended run and its last entry, and returns the body of its tombstone.
+
+None releases the saga id. A stored body is empty if an older release purged the run.
+"""
 
 
 class SagaPage(msgspec.Struct, frozen=True):
-    """Part of a scan in the order of runs; `after` continues it and is None at the end."""
+    """One page of a scan in run id order. `after` is the cursor, or None on the last page."""
 
     runs: tuple[SagaRun, ...]
     after: RunId | None
 
 
 class SagaUndecided(LogUnavailable):
-    """A transaction has taken the saga's id, and its last resource has not answered yet.
+    """The saga id is taken by a transaction whose last resource has no recorded outcome yet.
 
-    Whether the saga begins is known to nobody: ask again.
+    Whether the saga starts is not known yet. Retry later.
     """
 
 
 @runtime_checkable
 class Journal(Protocol):
-    """The journals. Every method raises `LogUnavailable` when the log does not answer."""
+    """Storage of saga journals. Every method can raise `LogUnavailable`."""
 
     def start_saga(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> Awaitable[SagaRun]:
-        """Record a start unless one stands under its id; returns the run that stands there.
+        """Record a start unless the saga id is taken, and return the run that has the id.
 
-        With `first` entry 0 is written with it, and otherwise not at all; with `ended_ms` as well
-        that is also the last entry, as in `append`. The run may be a forgotten one whose id is
-        kept. Raises `SagaUndecided` where it is not known yet whether a start stands.
+        `first` is written as entry 0 only if the start is. With `ended_ms` it is also the last
+        entry, as in `append`. The result may be a tombstone. Raises `SagaUndecided` if the id is
+        taken by an unresolved transaction.
         """
 
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> Awaitable[bytes | None]:
-        """Write entry `number` unless one stands; returns what stands there. See `propose`.
+        """Write entry `number` unless it exists. With `ended_ms` it is the run's last entry.
 
-        None says that the run stands no more, or never did: nothing was written. With `ended_ms`
-        it is the last entry, and the run has ended. Raises `ProtocolError` for a number above the
-        next one, and for the next one of a run that has ended.
+        Like `DecisionLog.propose`, this may return a future.
+
+        Returns:
+            The stored entry, or None if the run does not exist and nothing was written.
+
+        Raises:
+            ProtocolError: `number` skips an entry, or the run has ended.
         """
 
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
-        """Up to `limit` entries from number `first` on; none if the run does not stand."""
+        """Return up to `limit` entries from number `first`; none if the run does not exist."""
 
     async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-        """Those of these runs that have an entry of the number given with each."""
+        """Return the runs whose journals contain the entry with the given number."""
 
     async def find_saga(self, saga: str) -> SagaRun | None:
-        """The run that stands under this id."""
+        """Return the run with this saga id, if any."""
 
     async def sagas(
         self, after: RunId | None, limit: int, *, unended_only: bool = True
     ) -> SagaPage:
-        """The next `limit` runs after one, in the order of their ids, and so of their starts."""
+        """Return up to `limit` runs after `after`, in run id order, which is start order."""
 
     async def oldest_run(self) -> RunId | None:
-        """The first run that stands, or will if a last resource answers commit."""
+        """Return the oldest run, including runs that wait for a last resource's outcome."""
 
     async def forget_sagas(
         self, limit: int, *, ended_before_ms: int, keep: Keep | None = None
     ) -> int:
-        """Delete up to `limit` runs that ended before that time; returns how many.
+        """Delete up to `limit` runs that ended before `ended_before_ms`, and return how many.
 
-        Those that ended first go first, each with its start record, its journal and the claims of
-        its steps. From then on its id may be started again, as another run, unless it is kept.
+        Runs are deleted in the order in which they ended, each with its start record, journal and
+        step claims. The saga id can then start a new run, unless `keep` makes a tombstone.
         """
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
-        """The forgotten run whose id this was, if that is kept."""
+        """Return the tombstone with this saga id, if any."""
 
     async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
-        """Let go up to `limit` ids of forgotten runs that ended before that time; the first first.
+        """Delete up to `limit` of the oldest tombstones of runs that ended before the given time.
 
-        Returns how many. A log that has little room may let go others too.
+        Returns how many. A log with limited capacity may delete newer ones too.
         """

@@ -30,7 +30,7 @@ def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> boo
 
 
 def answer_from(reading: Reading) -> Answer:
-    """Return the answer to a proposal for an id that predates the lowering."""
+    """Return the result of a proposal for an id that predates the lowering."""
     if reading.record is None:
         return BelowHorizon(reading.horizon)
     return Stands(reading.record, ours=False)

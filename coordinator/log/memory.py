@@ -1,6 +1,6 @@
-"""A decision log in this process's memory: the reference, for tests and for trying things out.
+"""In-memory decision log, for tests and experiments.
 
-It is the `Register` behind the port, each call one atomic step. Nothing survives the process.
+Each call is one atomic step of a `LogState`. Nothing survives the process.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from syncpoint.coordinator.participant import Finding, Level, LogCheck
 
 
 def new_register() -> Register:
-    """An empty register with an identity of its own, created now."""
+    """Return an empty log state with a new identity."""
     return Register(LogIdentity(LogId(secrets.token_hex(8)), time.time_ns() // 1_000_000))
 
 
 class MemoryLog:
-    """The ports `Log` and `Journal` over a register, which several logs may share."""
+    """Implementation of `Log` and `Journal` over a `LogState`, which several logs may share."""
 
     watch: Watch | None = None
     full = ""
 
-    def __init__(self, register: Register | None = None) -> None:
-        self.state = register if register is not None else new_register()
+    def __init__(self, state: Register | None = None) -> None:
+        self.state = state if state is not None else new_register()
         self._open = False
 
     def __repr__(self) -> str:
@@ -57,11 +57,11 @@ class MemoryLog:
         self._open = False
 
     async def check(self, settings: Settings) -> LogCheck:
-        """There is nothing to look at, and one thing to say."""
+        """Report that the log is not durable."""
         message = (
             "it is in memory: nothing survives the process, and branches in doubt stay in doubt"
         )
-        fix = "name a file, unless this is a trial: sqlite:///syncpoint.db"
+        fix = "use a file, unless this is an experiment: sqlite:///syncpoint.db"
         return LogCheck(None, [Finding("place", Level.NOTE, message, fix)])
 
     @timed("decide")

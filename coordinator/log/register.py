@@ -1,7 +1,7 @@
-"""The decision log as a plain value: the meaning of every operation, without I/O.
+"""Pure reference model of the decision log, which defines every operation without I/O.
 
-`MemoryLog` serves it, the simulator and the exhaustive search run against it, and the conformance
-suite holds every other implementation to it. Each method is one atomic step.
+`MemoryLog`, the simulator and the exhaustive search use it, and the conformance suite compares
+every other implementation with it. Each method is one atomic step.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from syncpoint.coordinator.model import Claim, TransactionId, Verdict, Xid, id_f
 
 
 class Held(NamedTuple):
-    """A claim that is taken, with the attachment of the commit that took it."""
+    """The holder of a claim and the attachment of its commit."""
 
     holder: TransactionId
     attachment: bytes
 
 
 class Register:
-    """The reference: records, keys, the horizon, and what waits for a person."""
+    """The state of a log: records, keys, the horizon, incidents and operator decisions."""
 
     def __init__(self, identity: LogIdentity) -> None:
         self.identity = identity
@@ -60,9 +60,9 @@ class Register:
         self.sagas = SagaRegister()
 
     def propose(self, proposal: Proposal) -> Answer:
-        standing = self._records.get(proposal.transaction)
-        if standing is not None:
-            return Stands(standing, ours=False)
+        existing = self._records.get(proposal.transaction)
+        if existing is not None:
+            return Stands(existing, ours=False)
         if proposal.transaction < self.horizon:
             return BelowHorizon(self.horizon)
         commits = proposal.decision.verdict is not Verdict.ABORT
@@ -78,8 +78,8 @@ class Register:
             if run is not None:
                 return ClaimHeld(start.claim, TransactionId(run))
         for lock in proposal.locks if commits else ():
-            named = self._attempts.get(lock.claim)
-            if named is None or named.transaction != lock.ticket:
+            current_attempt = self._attempts.get(lock.claim)
+            if current_attempt is None or current_attempt.transaction != lock.ticket:
                 return LockGone(lock.claim)
         for claim in claims:
             self._claims[claim] = Held(proposal.transaction, proposal.attachment)
@@ -94,7 +94,9 @@ class Register:
         if record is None:
             return None
         if record.decision.verdict is not Verdict.DELEGATED or answer is Verdict.DELEGATED:
-            raise ProtocolError(f"{answer} is no answer to what stands under {transaction}")
+            raise ProtocolError(
+                f"{answer} is not a valid outcome for the record of transaction {transaction}"
+            )
         if record.answer is not None:
             return record.answer
         ended = record.ended if answer is Verdict.COMMIT else frozenset()
@@ -113,7 +115,7 @@ class Register:
         attempt, held = self._attempts.get(claim), self._claims.get(claim)
         if held is None:
             return KeyState(attempt=attempt)
-        record = self._records.get(held.holder)  # an unresolved one is never forgotten
+        record = self._records.get(held.holder)  # an unresolved record is never purged
         if record is not None and record.unresolved:
             return KeyState(held.holder, attempt=attempt)
         return KeyState(held.holder, True, held.attachment, attempt)
@@ -121,34 +123,34 @@ class Register:
     def name_attempt(
         self, claim: Claim, attempt: Attempt, expected: TransactionId | None
     ) -> KeyState:
-        stands = self._attempts.get(claim)
-        named = None if stands is None else stands.transaction
-        if claim not in self._claims and named == expected:
+        current = self._attempts.get(claim)
+        current_id = None if current is None else current.transaction
+        if claim not in self._claims and current_id == expected:
             self._attempts[claim] = attempt
         return self.read_key(claim)
 
     def attempts(self, space: str, after: str, limit: int) -> dict[str, Attempt]:
-        found = sorted(c.key for c in self._attempts if c.space == space and c.key > after)
-        return {key: self._attempts[Claim(space, key)] for key in found[:limit]}
+        keys = sorted(c.key for c in self._attempts if c.space == space and c.key > after)
+        return {key: self._attempts[Claim(space, key)] for key in keys[:limit]}
 
     def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
     ) -> Page:
-        found = sorted(
+        ids = sorted(
             transaction
             for transaction, record in self._records.items()
             if (after is None or transaction > after) and not (unfinished_only and record.finished)
         )
-        records = tuple(self._records[transaction] for transaction in found[:limit])
-        return Page(records, found[limit - 1] if len(found) > limit else None)
+        records = tuple(self._records[transaction] for transaction in ids[:limit])
+        return Page(records, ids[limit - 1] if len(ids) > limit else None)
 
     def finish(self, marks: Sequence[Mark]) -> None:
         for mark in marks:
             record = self._records.get(mark.transaction)
             if record is None or record.answer is Verdict.ABORT:
                 continue
-            named = {branch.id for branch in record.decision.branches}
-            if mark.branch in named - record.ended:
+            listed = {branch.id for branch in record.decision.branches}
+            if mark.branch in listed - record.ended:
                 ended = record.ended | {mark.branch}
                 self._records[mark.transaction] = msgspec.structs.replace(record, ended=ended)
 
@@ -157,9 +159,9 @@ class Register:
         return self.horizon
 
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = [t for t, record in self._records.items() if t < self.horizon and record.finished]
-        gone = sorted(gone)[:limit]
-        for transaction in gone:
+        purged = [t for t, record in self._records.items() if t < self.horizon and record.finished]
+        purged = sorted(purged)[:limit]
+        for transaction in purged:
             del self._records[transaction]
         before = min(self.horizon, id_floor(claims_before_ms))
         taken = {
@@ -169,23 +171,23 @@ class Register:
         }
         for claim in _oldest(taken, before, limit):
             del self._claims[claim]
-        named = {
+        attempts = {
             claim: attempt.transaction
             for claim, attempt in self._attempts.items()
             if attempt.timeout_ms < LASTING_MS
         }
-        for claim in _oldest(named, before, limit):
+        for claim in _oldest(attempts, before, limit):
             del self._attempts[claim]
-        return len(gone)
+        return len(purged)
 
     def forget_sagas(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> int:
-        gone = self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep)
+        purged = self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep)
         self._claims = {
             claim: held
             for claim, held in self._claims.items()
-            if claim.space != STEPS or claim.key.partition("/")[0] not in gone
+            if claim.space != STEPS or claim.key.partition("/")[0] not in purged
         }
-        return len(gone)
+        return len(purged)
 
     def register(self, name: str, identity: str, now_ms: int) -> Resource:
         known = self._resources.get(name)
@@ -224,7 +226,7 @@ class Register:
         self._incidents.setdefault(incident.gid, incident)
 
     def incidents(self) -> Sequence[Incident]:
-        return tuple(sorted(self._incidents.values(), key=lambda each: each.noticed_ms))
+        return tuple(sorted(self._incidents.values(), key=lambda incident: incident.noticed_ms))
 
     def acknowledge(self, gid: str) -> bool:
         incident = self._incidents.pop(gid, None)
@@ -239,19 +241,21 @@ class Register:
         return self._words.setdefault(word.subject, word)
 
     def words(self) -> Sequence[Word]:
-        return tuple(sorted(self._words.values(), key=lambda each: each.given_ms))
+        return tuple(sorted(self._words.values(), key=lambda decision: decision.given_ms))
 
 
 def _oldest(taken: dict[Claim, TransactionId], before: TransactionId, limit: int) -> list[Claim]:
-    """Up to `limit` of the keys taken by transactions older than `before`, the oldest first."""
-    old = sorted((each, claim) for claim, each in taken.items() if each < before)
+    """Return up to `limit` keys taken by transactions older than `before`, oldest first."""
+    old = sorted(
+        (transaction, claim) for claim, transaction in taken.items() if transaction < before
+    )
     return [claim for _, claim in old[:limit]]
 
 
-def another_identity(name: str, known: str, found: str) -> ConfigurationError:
-    """The error of `register` for a name that unfinished commits still need elsewhere."""
+def another_identity(name: str, known: str, actual: str) -> ConfigurationError:
+    """Build the error for a participant name that unfinished commits use for another resource."""
     return ConfigurationError(
-        f"participant {name!r} is {found} here, but unfinished commits in this log name it as "
+        f"participant {name!r} is {actual} here, but unfinished commits in this log name it as "
         f"{known}: point it at that resource until `syncpoint recover` has finished them, or give "
         "the new one another name"
     )

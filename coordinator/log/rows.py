@@ -1,7 +1,7 @@
-"""Records as logs outside of this process store them: made ready to be written, and read again.
+"""Conversion between records and the rows that persistent logs store.
 
-What the port takes and cannot be stored is a `ProtocolError` of its caller; what stands and cannot
-be read is a `ValueError`, for the log to park that one transaction.
+A request that cannot be stored is the caller's `ProtocolError`. A stored row that cannot be decoded
+raises `ValueError`, so that the log can park that one transaction.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from syncpoint.coordinator.model import (
 )
 
 AWAITED = "awaited"
-"""The answer beside a delegated decision before the last resource's answer is recorded."""
+"""Value of `answer` in a delegated record until the last resource's outcome is recorded."""
 
 
 class Insertion(msgspec.Struct, frozen=True):
-    """A proposal made ready to be stored: the row of its record, and what is written beside it."""
+    """A proposal encoded for storage: the record's row and the data written with it."""
 
     id: bytes
     decision: bytes
@@ -42,17 +42,17 @@ class Insertion(msgspec.Struct, frozen=True):
 
     @property
     def takes_keys(self) -> bool:
-        """More than its own record has to be looked at."""
+        """True if the proposal also involves claims, saga ids or locks."""
         return bool(self.claims or self.sagas or self.locks)
 
     @property
     def row(self) -> tuple[bytes, bytes, bytes, str | None, bool]:
-        """In the order of an SQL table's columns."""
+        """The values in the column order of the SQL table."""
         return self.id, self.decision, self.unmarked, self.answer, self.unfinished
 
 
 def insertion(proposal: Proposal, log: LogId) -> Insertion:
-    """Raises `ValueError` for a proposal that cannot be stored."""
+    """Encode a proposal. Raises `ValueError` if it cannot be stored."""
     decision = proposal.decision
     commits = decision.verdict is not Verdict.ABORT
     attachment = proposal.attachment if commits else b""
@@ -64,16 +64,16 @@ def insertion(proposal: Proposal, log: LogId) -> Insertion:
     for lock in proposal.locks:
         check_text(lock.claim)
         pack_transaction(lock.ticket)
-    # In order, so that whoever knows which have ended knows these bytes.
+    # Sorted, so that the bytes can be computed from the set of branches without reading them.
     names = [branch.xid.branch for branch in decision.branches]
-    unmarked = pack_branches(sorted(name for name in names if name != proposal.ended))
+    pending = pack_branches(sorted(name for name in names if name != proposal.ended))
     delegated = decision.verdict is Verdict.DELEGATED
     return Insertion(
         pack_transaction(proposal.transaction),
         data,
-        unmarked,
+        pending,
         AWAITED if delegated else None,
-        delegated or (commits and bool(unmarked)),
+        delegated or (commits and bool(pending)),
         proposal.claims if commits else (),
         attachment,
         proposal.sagas if commits else (),
@@ -82,12 +82,12 @@ def insertion(proposal: Proposal, log: LogId) -> Insertion:
 
 
 def check_text(claim: Claim) -> None:
-    """Raises `ValueError` if it cannot be stored: before it is in the transaction of others."""
+    """Raise `ValueError` for a claim that is not valid UTF-8, before it can fail a whole batch."""
     f"{claim.space}{claim.key}".encode()
 
 
 def recorded(proposal: Proposal) -> Record:
-    """The record that stands once a proposal has won."""
+    """Return the record that a successful proposal creates."""
     commits = proposal.decision.verdict is not Verdict.ABORT
     attachment = proposal.attachment if commits else b""
     ended = frozenset() if proposal.ended is None else frozenset((proposal.ended,))
@@ -95,7 +95,7 @@ def recorded(proposal: Proposal) -> Record:
 
 
 def key_of(name: TransactionId | RunId) -> bytes:
-    """An id as it is stored; raises `ProtocolError` for what is none."""
+    """Return the stored form of a transaction or run id. Raises `ProtocolError` if invalid."""
     try:
         return pack_transaction(TransactionId(name))
     except ValueError as error:
@@ -103,15 +103,15 @@ def key_of(name: TransactionId | RunId) -> bytes:
 
 
 def check_claim(claim: Claim) -> None:
-    """Raises `ProtocolError` for a key that no log can keep."""
+    """Raise `ProtocolError` if the claim cannot be stored."""
     try:
         check_text(claim)
     except ValueError as error:
-        raise ProtocolError(f"the log cannot keep the key {claim.key!r}: {error}") from error
+        raise ProtocolError(f"the log cannot store the key {claim.key!r}: {error}") from error
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """A record as it is stored."""
+    """The stored form of a record."""
 
     id: bytes
     decision: bytes
@@ -120,29 +120,32 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 def decoded(row: Row, log: LogId) -> Record:
-    """Raises `ValueError` for what cannot be read, or contradicts itself."""
+    """Decode a row. Raises `ValueError` if it is unreadable or inconsistent."""
     transaction = unpack_transaction(row.id)
     decision, attachment = codec.decode(row.decision, log=log, transaction=transaction)
     if (row.answer is not None) is not (decision.verdict is Verdict.DELEGATED):
         raise ValueError(f"the record of transaction {transaction} has the answer {row.answer!r}")
     answer = None if row.answer is None or row.answer == AWAITED else Verdict(row.answer)
     size = codec.BRANCH_BYTES
-    unmarked = {row.unmarked[start : start + size] for start in range(0, len(row.unmarked), size)}
-    named = {pack_branches([branch.id]): branch.id for branch in decision.branches}
-    if not unmarked <= named.keys():
+    pending = {row.unmarked[start : start + size] for start in range(0, len(row.unmarked), size)}
+    listed = {pack_branches([branch.id]): branch.id for branch in decision.branches}
+    if not pending <= listed.keys():
         raise ValueError(f"the record of transaction {transaction} has marks of other branches")
-    ended = frozenset(each for packed, each in named.items() if packed not in unmarked)
+    ended = frozenset(branch_id for packed, branch_id in listed.items() if packed not in pending)
     if answer is Verdict.ABORT:
         ended = frozenset()
     return Record(transaction, decision, attachment, answer, ended)
 
 
 def is_finished(row: Row, log: LogId) -> bool:
-    """By the record itself and not by its flag; False too for what cannot be read."""
+    """Return whether the row's content, rather than its flag, shows that it is finished.
+
+    An undecodable row is not finished.
+    """
     try:
         verdict = codec.verdict_of(row.decision, transaction=unpack_transaction(row.id))
         if verdict is not Verdict.DELEGATED and not row.unmarked and row.answer is None:
-            return True  # nearly all of them, for less
+            return True  # fast path for the common case
         return decoded(row, log).finished
     except ValueError:
         return False

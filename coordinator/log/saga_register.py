@@ -1,7 +1,7 @@
-"""The journals of sagas as a plain value: the meaning of every operation, without I/O.
+"""Pure reference model of the saga journals, which defines every operation without I/O.
 
-The counterpart of `coordinator.log.register`, which holds one of these and asks it what a commit
-may start. Each method is one atomic step.
+`LogState` holds a `JournalState` and uses it to check which sagas a commit may start. Each method
+is one atomic step.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 
 
 class _Run(msgspec.Struct):
-    """`awaits` is the transaction on whose answer it depends whether the run begins."""
+    """A run and its journal. If `awaits` is set, it starts only if that transaction commits."""
 
     start: SagaStart
     awaits: TransactionId | None = None
@@ -36,7 +36,7 @@ class _Run(msgspec.Struct):
 
 
 class SagaRegister:
-    """The reference: start records by their sagas' ids, and the journal of each run."""
+    """Start records by saga id, the journal of each run, and tombstones of purged runs."""
 
     def __init__(self) -> None:
         self._runs: dict[RunId, _Run] = {}
@@ -47,19 +47,19 @@ class SagaRegister:
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
         check_start(start, first)
-        standing = self._of(start.saga)
-        if standing is None:
+        existing = self._of(start.saga)
+        if existing is None:
             if start.saga in self._forgotten:
                 return self._forgotten[start.saga]
             if start.run in self._runs:
                 raise another_saga(start)
-            standing = self._add(start)
+            existing = self._add(start)
             if first is not None:
-                standing.entries.append(first)
-                standing.ended_ms = ended_ms
-        if standing.awaits is not None:
-            raise undecided(start.saga, standing.awaits)
-        return standing.shown
+                existing.entries.append(first)
+                existing.ended_ms = ended_ms
+        if existing.awaits is not None:
+            raise undecided(start.saga, existing.awaits)
+        return existing.shown
 
     def _of(self, saga: str) -> _Run | None:
         run = self._ids.get(saga)
@@ -77,119 +77,122 @@ class SagaRegister:
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
         check_entry(entry)
-        found = self._begun(run)
-        if found is None:
+        stored = self._begun(run)
+        if stored is None:
             return None
-        if number < len(found.entries):
-            return found.entries[number]
-        if number > len(found.entries) or found.ended_ms is not None:
-            raise out_of_turn(number, found.shown)
-        found.entries.append(entry)
-        found.ended_ms = ended_ms
+        if number < len(stored.entries):
+            return stored.entries[number]
+        if number > len(stored.entries) or stored.ended_ms is not None:
+            raise out_of_turn(number, stored.shown)
+        stored.entries.append(entry)
+        stored.ended_ms = ended_ms
         return entry
 
     def _begun(self, run: RunId) -> _Run | None:
-        found = self._runs.get(run)
-        return None if found is None or found.awaits is not None else found
+        stored = self._runs.get(run)
+        return None if stored is None or stored.awaits is not None else stored
 
     def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
-        found = self._begun(run)
-        return () if found is None else tuple(found.entries[first : first + limit])
+        stored = self._begun(run)
+        return () if stored is None else tuple(stored.entries[first : first + limit])
 
     def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
         return tuple(run for run, number in runs.items() if self.entries(run, number, 1))
 
     def find(self, saga: str) -> SagaRun | None:
-        found = self._of(saga)
-        return None if found is None or found.awaits is not None else found.shown
+        stored = self._of(saga)
+        return None if stored is None or stored.awaits is not None else stored.shown
 
     def page(self, after: RunId | None, limit: int, *, unended_only: bool = True) -> SagaPage:
-        found = sorted(
+        run_ids = sorted(
             run
-            for run, each in self._runs.items()
+            for run, stored in self._runs.items()
             if (after is None or run > after)
-            and each.awaits is None
-            and not (unended_only and each.ended_ms is not None)
+            and stored.awaits is None
+            and not (unended_only and stored.ended_ms is not None)
         )
-        runs = tuple(self._runs[run].shown for run in found[:limit])
-        return SagaPage(runs, found[limit - 1] if len(found) > limit else None)
+        runs = tuple(self._runs[run].shown for run in run_ids[:limit])
+        return SagaPage(runs, run_ids[limit - 1] if len(run_ids) > limit else None)
 
     def oldest(self) -> RunId | None:
         return min(self._runs, default=None)
 
     def forget(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> list[RunId]:
-        """The runs that are gone; whoever keeps the claims of their steps deletes them now."""
+        """Purge ended runs and return their ids. The caller must delete their step claims."""
         ended = sorted(
-            (each.ended_ms, run)
-            for run, each in self._runs.items()
-            if each.ended_ms is not None and each.ended_ms < ended_before_ms
+            (stored.ended_ms, run)
+            for run, stored in self._runs.items()
+            if stored.ended_ms is not None and stored.ended_ms < ended_before_ms
         )
-        gone = [run for _, run in ended[:limit]]
-        for run in gone:
+        purged = [run for _, run in ended[:limit]]
+        for run in purged:
             ended_run = self._runs[run]
-            shown = ended_run.shown
-            body = None if keep is None else keep(shown, ended_run.entries[-1])
+            summary = ended_run.shown
+            body = None if keep is None else keep(summary, ended_run.entries[-1])
             self._drop(run)
             if body is not None:
-                self._forgotten[shown.start.saga] = forgotten(shown, body)
-        return gone
+                self._forgotten[summary.start.saga] = forgotten(summary, body)
+        return purged
 
     def find_forgotten(self, saga: str) -> SagaRun | None:
         return self._forgotten.get(saga)
 
     def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
-        ended = sorted((each.ended_ms or 0, saga) for saga, each in self._forgotten.items())
-        gone = [saga for ended_ms, saga in ended if ended_ms < ended_before_ms][:limit]
-        for saga in gone:
+        ended = sorted(
+            (tombstone.ended_ms or 0, saga) for saga, tombstone in self._forgotten.items()
+        )
+        purged = [saga for ended_ms, saga in ended if ended_ms < ended_before_ms][:limit]
+        for saga in purged:
             del self._forgotten[saga]
-        return len(gone)
+        return len(purged)
 
     # Sagas that a transaction starts.
 
     def holder(self, start: SagaStart) -> RunId | None:
-        """The run that has this start's id, or is this start's run; also one that may not begin."""
-        standing = self._of(start.saga) or self._forgotten.get(start.saga)
-        standing = standing or self._runs.get(start.run)
-        return None if standing is None else standing.start.run
+        """Return the run that conflicts with this start's saga id or run id, even if undecided."""
+        existing = self._of(start.saga) or self._forgotten.get(start.saga)
+        existing = existing or self._runs.get(start.run)
+        return None if existing is None else existing.start.run
 
     def begin(self, starts: Sequence[SagaStart], awaits: TransactionId | None) -> None:
-        """Record starts whose ids are free; of two with one id the first counts."""
+        """Record the starts whose ids are free. Of two with the same id, the first wins."""
         for start in starts:
             if self.holder(start) is None:
                 self._add(start, awaits)
 
     def resolve(self, transaction: TransactionId, *, commits: bool) -> None:
-        """What `transaction` has started begins now, or never."""
-        for run, each in list(self._runs.items()):
-            if each.awaits != transaction:
+        """Start the runs that wait for `transaction` if it commits, or delete them."""
+        for run, stored in list(self._runs.items()):
+            if stored.awaits != transaction:
                 continue
             if commits:
-                each.awaits = None
+                stored.awaits = None
             else:
                 self._drop(run)
 
 
 def forgotten(run: SagaRun, body: bytes) -> SagaRun:
-    """What is left of a run with its id."""
+    """Return the tombstone that keeps a purged run's saga id."""
     return SagaRun(msgspec.structs.replace(run.start, body=body), 0, run.ended_ms)
 
 
 def another_saga(start: SagaStart) -> ProtocolError:
-    """The error for a run that stands under another id."""
+    """Build the error for a run id that is recorded under another saga id."""
     return ProtocolError(f"run {start.run} belongs to another saga than {start.saga!r}")
 
 
 def undecided(saga: str, awaits: TransactionId) -> SagaUndecided:
-    """The error of a start whose id a transaction has taken that may not commit."""
+    """Build the error for a saga id that is taken by a transaction with an unknown outcome."""
     return SagaUndecided(
         f"transaction {awaits} starts saga {saga!r} if it commits, and its last resource has not "
-        "answered yet: ask again"
+        "answered yet: try again"
     )
 
 
 def out_of_turn(number: int, run: SagaRun) -> ProtocolError:
-    """The error of an append that no reader of the whole journal makes."""
-    state = "has ended" if run.ended_ms is not None else "goes on"
+    """Build the error for an append that skips a number or follows the last entry."""
+    state = "has ended" if run.ended_ms is not None else "is in progress"
     return ProtocolError(
-        f"entry {number} of run {run.start.run} is out of turn: it has {run.entries} and {state}"
+        f"entry {number} of run {run.start.run} is out of sequence: the run has {run.entries} "
+        f"entries and {state}"
     )

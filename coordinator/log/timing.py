@@ -1,4 +1,4 @@
-"""How a log tells how long it takes to answer."""
+"""Latency measurement of log requests."""
 
 from __future__ import annotations
 
@@ -7,24 +7,26 @@ from functools import wraps
 from typing import Any, TypeVar
 
 LOG_WORK = ("decide", "read", "keep")
-"""What a log is asked: what transactions wait for, what stands, and what is marked and forgotten.
-What people say to it is not timed."""
+"""Kinds of timed requests: writes that transactions wait for, reads, and maintenance.
+
+Operator decisions are not timed.
+"""
 
 Watch = Callable[[str, Awaitable[Any]], Awaitable[Any]]
-"""Given one of `LOG_WORK` and the answer to it; returns the answer."""
+"""Callback that takes a kind from `LOG_OPERATION_KINDS` and an awaitable, and times it."""
 
 _Ask = TypeVar("_Ask", bound=Callable[..., Awaitable[Any]])
 
 
 def timed(work: str) -> Callable[[_Ask], _Ask]:
-    """Have each answer of a log's method timed by the log's `watch`, if it has one."""
+    """Decorate a log method so that the log's `watch`, if set, times each call."""
 
-    def decorate(ask: _Ask) -> _Ask:
-        @wraps(ask)
-        def asked(self: Any, *arguments: Any, **options: Any) -> Awaitable[Any]:
-            answer = ask(self, *arguments, **options)
-            return answer if self.watch is None else self.watch(work, answer)
+    def decorate(method: _Ask) -> _Ask:
+        @wraps(method)
+        def wrapper(self: Any, *arguments: Any, **options: Any) -> Awaitable[Any]:
+            result = method(self, *arguments, **options)
+            return result if self.watch is None else self.watch(work, result)
 
-        return asked  # type: ignore[return-value]
+        return wrapper  # type: ignore[return-value]
 
     return decorate

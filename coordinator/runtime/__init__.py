@@ -1,3 +1,3 @@
-"""Threads, forks, timers, retries and log records: what every other part uses."""
+"""Shared utilities for threads, forks, timers, retries and logging."""
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""One timer for everybody on an event loop who may have waited for too long.
+"""One shared timer for all deadlines on an event loop.
 
-Nearly all of those timers are cancelled, since nearly everything is in time; and asyncio's are
-written in Python and compared in Python. Here setting and clearing one is a dictionary's work.
+Almost every timeout is cancelled before it fires, and asyncio creates and compares its timers in
+Python. Here, setting or clearing a deadline is one dictionary operation.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ LATE_SECONDS = 0.05
 
 
 class Alarm:
-    """Calls back for those whose time is up, in no context of theirs. Get it by `alarm_of`."""
+    """Timer that calls callbacks at their deadlines, in an empty context.
+
+    Use `get_deadline_timer` to get the instance of a loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._call_at = loop.call_at
@@ -29,18 +32,18 @@ class Alarm:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the loop has not come to it in time; asked from any thread."""
+        """True if the loop is late in firing the timer. Safe to read from any thread."""
         return self._timer is not None and monotonic() > self._rings_at + LATE_SECONDS
 
-    def set(self, who: object, until: float, ring: Callable[[], object]) -> None:
-        """Call `ring` once, when it is `until`, in seconds of the loop's clock."""
-        self._waiting[who] = until, ring
-        if self._timer is None or until < self._rings_at:
-            self._arm(until)
+    def set(self, key: object, deadline: float, callback: Callable[[], object]) -> None:
+        """Call `callback` once at `deadline`, in seconds of the loop's clock."""
+        self._waiting[key] = deadline, callback
+        if self._timer is None or deadline < self._rings_at:
+            self._arm(deadline)
 
-    def clear(self, who: object) -> None:
-        """Do not call. Harmless when it was called. The timer stays: it finds nobody."""
-        self._waiting.pop(who, None)
+    def clear(self, key: object) -> None:
+        """Cancel a deadline, if it is still set. The underlying asyncio timer stays armed."""
+        self._waiting.pop(key, None)
 
     def _arm(self, when: float) -> None:
         if self._timer is not None:
@@ -51,35 +54,37 @@ class Alarm:
     def _ring(self) -> None:
         self._timer = None
         now = self._now()
-        late = [who for who, (until, _) in self._waiting.items() if until <= now]
-        late.sort(key=lambda who: self._waiting[who][0])
-        rings = [self._waiting.pop(who)[1] for who in late]
+        expired = [key for key, (deadline, _) in self._waiting.items() if deadline <= now]
+        expired.sort(key=lambda key: self._waiting[key][0])
+        callbacks = [self._waiting.pop(key)[1] for key in expired]
         if self._waiting:
-            self._arm(min(until for until, _ in self._waiting.values()))
-        for ring in rings:
-            ring()
+            self._arm(min(deadline for deadline, _ in self._waiting.values()))
+        for callback in callbacks:
+            callback()
 
 
 _alarms: dict[asyncio.AbstractEventLoop, Alarm] = {}
 
 
 def alarm_of(loop: asyncio.AbstractEventLoop) -> Alarm:
-    """The loop's alarm; called on the loop."""
-    alarm = _alarms.get(loop)
-    if alarm is None:
-        for each in list(_alarms):
-            if each.is_closed():
-                _alarms.pop(each, None)
-        alarm = _alarms[loop] = Alarm(loop)
-    return alarm
+    """Return the loop's shared timer. Must be called on that loop."""
+    timer = _alarms.get(loop)
+    if timer is None:
+        for known_loop in list(_alarms):
+            if known_loop.is_closed():
+                _alarms.pop(known_loop, None)
+        timer = _alarms[loop] = Alarm(loop)
+    return timer
 
 
-async def in_time(future: asyncio.Future[_T], seconds: float, late: Callable[[], object]) -> _T:
-    """Wait for a future, which `late` is to end after so many seconds."""
+async def in_time(
+    future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object]
+) -> _T:
+    """Await a future. After `seconds`, call `on_timeout`, which must complete the future."""
     loop = asyncio.get_running_loop()
-    alarm = alarm_of(loop)
-    alarm.set(future, loop.time() + seconds, late)
+    timer = alarm_of(loop)
+    timer.set(future, loop.time() + seconds, on_timeout)
     try:
         return await future
     finally:
-        alarm.clear(future)
+        timer.clear(future)

@@ -1,4 +1,4 @@
-"""Files and folders: what is made once and kept in the user's cache, and what has to be durable."""
+"""File helpers: the user's cache directory, file locks and durable writes."""
 
 from __future__ import annotations
 
@@ -14,54 +14,56 @@ from syncpoint.coordinator.texts import visible
 
 
 def cache_folder() -> Path:
-    """Where programs and what is made for them stay for the next run; created if need be.
+    """Return the cache directory for downloaded programs and their data, creating it if needed.
 
-    Raises `ConfigurationError` when it cannot be.
+    Raises `ConfigurationError` if it cannot be created.
     """
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "syncpoint"
+    directory = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "syncpoint"
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigurationError(
-            f"the folder {folder} for downloads cannot be made: {error.strerror}: "
-            "set XDG_CACHE_HOME to a folder that can be written to"
+            f"the directory {directory} for downloads cannot be created: {error.strerror}: set "
+            "XDG_CACHE_HOME to a writable directory"
         ) from error
-    return folder
+    return directory
 
 
 @contextmanager
 def one_at_a_time(lock: Path) -> Iterator[None]:
-    """Processes that run side by side make a thing once."""
+    """Hold an exclusive lock on a file, so that concurrent processes create something only once."""
     with lock.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Put a file there, readable by this user alone: whole and durable, or as it was before.
+    """Atomically and durably replace a file with one that only this user can read.
 
-    Raises `ConfigurationError`, with the reason, if it stays as it was.
+    Raises `ConfigurationError` with the reason if the file is left unchanged.
     """
-    fresh = path.with_name(f"{path.name}.{os.getpid()}.new")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
     try:
-        fresh.unlink(missing_ok=True)
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        temporary.unlink(missing_ok=True)
+        with os.fdopen(
+            os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+        ) as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        fresh.replace(path)
+        temporary.replace(path)
     except OSError as error:
         with suppress(OSError):
-            fresh.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
         raise ConfigurationError(
-            f"{path} cannot be written ({error.strerror or error}), and stays as it was: give it "
-            "room, or the rights to its folder"
+            f"{path} cannot be written ({error.strerror or error}), and is unchanged: free up "
+            "disk space, or grant write permission on its directory"
         ) from error
     make_durable(path.parent)
 
 
 def make_durable(path: Path) -> None:
-    """What a file holds, or the names in a directory, survive a power cut from here on."""
+    """Flush a file's content, or a directory's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -70,6 +72,6 @@ def make_durable(path: Path) -> None:
 
 
 def tell_progress(text: str) -> None:
-    """Tell whoever waits why it takes long."""
+    """Print a message to stderr that explains a long wait."""
     sys.stderr.write(f"syncpoint: {visible(text)}\n")
     sys.stderr.flush()

@@ -1,5 +1,6 @@
-"""Which process this is. It is compared several times in each transaction, so that nothing that was
-opened before a fork is used after it, and the kernel need not be asked each time.
+"""Cached process id, for detecting a fork without a system call.
+
+It is compared several times per transaction, so that a child never uses what its parent opened.
 """
 
 from __future__ import annotations
@@ -7,7 +8,7 @@ from __future__ import annotations
 import os
 
 number: int
-"""This process's id; a forked child has its own."""
+"""The id of this process, updated in a forked child."""
 
 
 def _forked() -> None:

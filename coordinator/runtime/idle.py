@@ -1,4 +1,4 @@
-"""Connections to other machines that rest: for how long, and how others remember them."""
+"""Idle timeout and TCP keepalive for network connections."""
 
 from __future__ import annotations
 
@@ -7,22 +7,24 @@ from asyncio import BaseTransport
 from contextlib import suppress
 
 IDLE_SECONDS_MOST = 180.0
-"""Then another one is made. Load balancers and firewalls drop what rests, the first of them after
-four minutes, and many tell neither end: what is sent then gets no answer."""
+"""Idle time after which a connection is replaced. Load balancers and firewalls drop idle
+connections after as little as four minutes, often without notifying either end.
+"""
 
 _PROBING = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
-"""By the names that systems have for it: after 30 s, every 10 s, and dead after three of them."""
+"""Probe after 30 s idle, then every 10 s, up to three times. Option names vary by platform."""
 
 
 def keep_alive(transport: BaseTransport) -> None:
-    """Let the kernel probe it while it rests.
+    """Enable TCP keepalive on a transport.
 
-    So it is remembered by those between who forget within a minute, and closed if they did.
+    The probes keep the connection alive in middleboxes that expire it within a minute, and close it
+    if it was dropped.
     """
     if transport.is_closing():
         return
     connection = transport.get_extra_info("socket")
-    with suppress(OSError):  # it was closed just now
+    with suppress(OSError):  # the socket was just closed
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _PROBING.items():
             if hasattr(socket, name):

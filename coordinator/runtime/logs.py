@@ -1,15 +1,15 @@
-"""What is written to the logs of a program, and how programs of our own show it.
+"""Helpers that emit log records, and the logging setup of Syncpoint's own programs.
 
-Records go to loggers of the standard library, under the names in `docs/logs.md`. Every record about
-a transaction has its id in the field `transaction`, and in `what` a word for what has happened.
+Records go to the standard library loggers listed in `docs/logs.md`. Each has an event name in the
+field `what`. A record about a transaction has its id in the field `transaction`.
 
-A log never holds what the work of users holds. So it has the class of an exception that user code,
-a user's statement or a vote has raised, its SQLSTATE and its place, but never its text, which may
-quote a row; the same holds for the reason that comes with a vote. What is said of the statements
-of the protocol itself, which carry nothing of users, is logged as it is.
+Log records never contain user data. For an exception from user code, a user's statement or a vote,
+they have its class, SQLSTATE and source location, but never its text, which may quote a row. The
+same applies to the reason given with a vote. Errors of the protocol's own statements contain no
+user data and are logged in full.
 
-Ids and reasons in a message are users' texts: every formatter shows them as `visible` makes them.
-The fields of a record, and its message in our JSON, have them as they are.
+Ids and reasons are untrusted text, so control characters in a formatted message are escaped for
+every formatter. The fields of a record, and the message in Syncpoint's JSON format, are unescaped.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 class _Message(str):
-    """A message that becomes one line of what can be seen when its arguments are filled in."""
+    """A format string whose result is escaped to a single printable line."""
 
-    def __str__(self) -> str:  # `logging` takes this before it fills in the arguments
+    def __str__(self) -> str:  # `logging` calls this before it applies the arguments
         return self
 
     def __mod__(self, arguments: Any) -> str:
         return visible(self.exact(arguments))
 
     def exact(self, arguments: Any) -> str:
-        """With the arguments as they are."""
+        """Apply the arguments without escaping."""
         return super().__mod__(arguments)
 
 
 def message_of(record: logging.LogRecord) -> str:
-    """The message for programs, with users' texts as they are."""
+    """Return a record's message without escaping, for machine-readable output."""
     if isinstance(record.msg, _Message):
         return record.msg.exact(record.args)
     return record.getMessage()
@@ -52,7 +52,7 @@ def message_of(record: logging.LogRecord) -> str:
 def log_event(
     logger: logging.Logger, level: int, what: str, message: str, *arguments: object, **fields: Any
 ) -> None:
-    """Log a record; `fields` become attributes of it beside `what`, but for `exc_info`."""
+    """Log an event named `what`. All `fields` except `exc_info` become record attributes."""
     if logger.isEnabledFor(level):
         error = fields.pop("exc_info", None)
         text = _Message(message) if arguments else visible(message)
@@ -86,22 +86,22 @@ def log_branch(
     """Log a record about a branch. The participant and the fields fill in the message, in order."""
     if logger.isEnabledFor(level):
         arguments = (participant, *fields.values())
-        named = {"participant": participant, "branch": xid.branch, **fields}
-        log_transaction(logger, level, xid.transaction, what, message, *arguments, **named)
+        all_fields = {"participant": participant, "branch": xid.branch, **fields}
+        log_transaction(logger, level, xid.transaction, what, message, *arguments, **all_fields)
 
 
 def retry_level(attempt: int) -> int:
-    """At which level a failed attempt is said: the 1st, the 10th and the 100th are warnings."""
+    """Return the log level of a failed attempt: WARNING for the 1st, 10th and 100th, else DEBUG."""
     return logging.WARNING if attempt in (1, 10, 100) else logging.DEBUG
 
 
 def branch_fields(branch: Branch) -> dict[str, str]:
-    """The fields that name a branch."""
+    """Return the log fields that identify a branch."""
     return {"participant": branch.participant, "branch": branch.id}
 
 
 def kind_of(error: BaseException) -> str:
-    """The exception's class, and the SQLSTATE that it or its causes carry; never its text."""
+    """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
     cause: BaseException | None = error
     while cause is not None:
         state = getattr(cause, "sqlstate", None)
@@ -112,7 +112,7 @@ def kind_of(error: BaseException) -> str:
 
 
 def raised_at(error: BaseException) -> str:
-    """Where it was raised, without the text that it and its causes carry."""
+    """Format the source locations of an exception's traceback, without any exception text."""
     frames = traceback.extract_tb(error.__traceback__)
     return " > ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in frames)
 
@@ -121,10 +121,10 @@ _shown: logging.Handler | None = None
 
 
 def show(level: Level | None, form: Format = "text") -> None:
-    """Show our records from `level` on, and warnings of everybody else, on stderr.
+    """Write Syncpoint's records from `level` up, and other libraries' warnings, to stderr.
 
-    For programs of our own; the last call counts, and a level of None leaves it. Where a program
-    has set up logging itself its handlers stay, and only the level of our loggers is set.
+    This is for Syncpoint's own programs. The last call wins, and None leaves the level unchanged.
+    If the program has configured logging, its handlers stay and only Syncpoint's level is set.
     """
     global _shown
     root = logging.getLogger()
@@ -139,12 +139,12 @@ def show(level: Level | None, form: Format = "text") -> None:
 
 
 def shows_everything() -> bool:
-    """Whether `show` was told to begin with DEBUG."""
+    """Return whether the level of the `syncpoint` logger is DEBUG."""
     return logging.getLogger("syncpoint").level == logging.DEBUG
 
 
 class _Text(logging.Formatter):
-    """One line for each record, those of other packages too, with its traceback moved in below."""
+    """Formatter that writes every record as one escaped line, with an indented traceback below."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         return visible(super().formatMessage(record))
@@ -155,16 +155,16 @@ class _Text(logging.Formatter):
 
 
 def _json() -> logging.Formatter:
-    """One object a line: time, level, logger, message, then the fields of the record."""
-    import structlog  # only here, since it takes a while
+    """Return a JSON lines formatter for the time, level, logger, message and fields."""
+    import structlog  # imported here because it is slow to import
 
-    class Exact(structlog.stdlib.ProcessorFormatter):
+    class RawJsonFormatter(structlog.stdlib.ProcessorFormatter):
         def format(self, record: logging.LogRecord) -> str:
             record = logging.makeLogRecord(vars(record))
             record.msg, record.args = message_of(record), None
             return super().format(record)
 
-    return Exact(
+    return RawJsonFormatter(
         foreign_pre_chain=[
             structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
             structlog.stdlib.add_log_level,

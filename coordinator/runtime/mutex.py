@@ -1,7 +1,7 @@
-"""A lock for tasks that costs next to nothing while nobody else wants it.
+"""An asyncio lock with almost no cost when uncontended.
 
-`asyncio.Lock` needs three coroutines and six calls each time, which is a good part of what opening
-a branch costs.
+`asyncio.Lock` needs three coroutines and six calls for each use, which is a large part of the cost
+of opening a branch.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from types import TracebackType
 
 
 class Mutex:
-    """One holder at a time, first come first served, on one event loop.
+    """FIFO mutual exclusion between the tasks of one event loop.
 
-    `async with mutex:`, or where it counts:
+    Use `async with mutex:`, or on a hot path:
 
-        if not mutex.take():
-            await mutex.turn()
+        if not mutex.try_acquire():
+            await mutex.wait_acquire()
         try:
             ...
         finally:
-            mutex.give()
+            mutex.release()
     """
 
     __slots__ = ("_line", "is_taken")
@@ -31,31 +31,31 @@ class Mutex:
         self._line: deque[asyncio.Future[None]] | None = None
 
     def take(self) -> bool:
-        """Take it if nobody has it; False if somebody does."""
+        """Acquire the mutex if it is free, and return whether it was."""
         if self.is_taken:
             return False
         self.is_taken = True
         return True
 
     async def turn(self) -> None:
-        """Wait until it is handed over. Cancelling gives it to the next."""
-        turn = asyncio.get_running_loop().create_future()
+        """Wait for the mutex after `try_acquire` failed. If cancelled, pass it on."""
+        waiter = asyncio.get_running_loop().create_future()
         if self._line is None:
             self._line = deque()
-        self._line.append(turn)
+        self._line.append(waiter)
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
+            if waiter.done() and not waiter.cancelled():
                 self.give()
             raise
 
     def give(self) -> None:
-        """Hand it to the first who waits, or leave it free."""
+        """Pass the mutex to the first waiter, or unlock it."""
         while self._line:
-            turn = self._line.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._line.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 return
         self.is_taken = False
 

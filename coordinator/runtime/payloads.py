@@ -98,8 +98,8 @@ class Payloads:
         return None
 
 
-def import_codec(reference: str, folder: Path) -> PayloadCodec:
-    """Import the codec that `MODULE:ATTRIBUTE` names, with `folder` on the import path.
+def import_codec(reference: str, directory: Path) -> PayloadCodec:
+    """Import the codec that `MODULE:ATTRIBUTE` names, with `directory` on the import path.
 
     Raises:
         ConfigurationError: The reference is malformed, or the import failed.
@@ -107,8 +107,8 @@ def import_codec(reference: str, folder: Path) -> PayloadCodec:
     module, _, attribute = (part.strip() for part in reference.partition(":"))
     if not all(name.isidentifier() for name in f"{module}.{attribute}".split(".")):
         raise ConfigurationError('payload_codec names an object, as in "shop.encryption:codec"')
-    if str(folder.resolve()) not in sys.path:
-        sys.path.append(str(folder.resolve()))
+    if str(directory.resolve()) not in sys.path:
+        sys.path.append(str(directory.resolve()))
     codec: Any
     try:
         codec = reduce(getattr, attribute.split("."), importlib.import_module(module))

@@ -1,7 +1,7 @@
-"""Where in a user's code something happens that a library only carries out.
+"""Find the location in user code that caused a library call.
 
-An asynchronous driver under an ordinary library, as in SQLAlchemy, runs in a greenlet of its own:
-what called it goes on in the greenlet's parent.
+An async driver below a synchronous library, as in SQLAlchemy, runs in its own greenlet. Its callers
+are then in the parent greenlet.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _INSTALLED = {"site-packages", "dist-packages"}
 
 
 def frames() -> Iterator[FrameType]:
-    """The caller's frame and all around it, the innermost first."""
+    """Yield the caller's frame and its callers across greenlets, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     greenlets = sys.modules.get("greenlet")
     greenlet = greenlets.getcurrent() if greenlets is not None else None
@@ -31,7 +31,7 @@ def frames() -> Iterator[FrameType]:
 
 
 def package_of(frame: FrameType) -> str:
-    """The name of the package, or module, that the frame's code belongs to."""
+    """Return the top-level package or module of the frame's code."""
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
@@ -40,7 +40,7 @@ def is_ours(frame: FrameType) -> bool:
 
 
 def is_of_a_user(frame: FrameType) -> bool:
-    """Whether its code is neither ours, nor Python's, nor that of an installed library."""
+    """Return whether the frame is not in Syncpoint, the stdlib or an installed package."""
     file = PurePath(frame.f_code.co_filename)
     if is_ours(frame) or not file.is_absolute():  # <frozen importlib>, for instance
         return False
@@ -48,18 +48,18 @@ def is_of_a_user(frame: FrameType) -> bool:
 
 
 def named(frame: FrameType, line: int | None = None) -> str:
-    """For a sentence: the function, and the line that it was at."""
+    """Format a frame for use in a sentence, as `function() at file:line`."""
     return f"{frame.f_code.co_name}() at {frame.f_code.co_filename}:{line or frame.f_lineno}"
 
 
 def shown(frame: FrameType) -> str:
-    """As `place_of` shows where an exception was raised."""
+    """Format a frame as `file:line function`."""
     return f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"
 
 
 def place_outside(packages: Collection[str]) -> str:
-    """Where the innermost code runs that is neither ours nor in one of these packages."""
+    """Return the location of the innermost frame outside Syncpoint and `packages`."""
     for frame in frames():
         if package_of(frame) not in OURS and package_of(frame) not in packages:
             return shown(frame)
-    return "an unknown place"
+    return "an unknown location"

@@ -1,4 +1,4 @@
-"""Tries again what fails, with backoff and jitter: for ever, or once and no more."""
+"""Retry with exponential backoff and jitter."""
 
 from __future__ import annotations
 
@@ -14,29 +14,39 @@ _T = TypeVar("_T")
 
 
 class Patience(Enum):
+    """Whether a failed action is retried indefinitely or attempted only once."""
+
     FOR_EVER = "for ever"
     ONCE = "once"
 
 
 class GivenUp(Exception):
-    """An action failed, and another try would not help, or is not for whoever drives."""
+    """An action failed, and retrying would not help or is not this driver's responsibility."""
 
 
 async def keep_trying(
-    what: str,
+    description: str,
     attempt: Callable[[], Awaitable[_T]],
-    patience: Patience,
-    pauses: tuple[float, float],
-    failed: Callable[[str, int, Exception], None],
+    mode: Patience,
+    backoff_range: tuple[float, float],
+    on_failure: Callable[[str, int, Exception], None],
     failure: Exception | None = None,
 ) -> _T:
-    """Try until it succeeds; a `ProtocolError` is raised at once.
+    """Call `attempt` until it succeeds, and return its result.
 
-    `pauses` are the first and the longest, in seconds. `failed` is told what does not answer, how
-    often by now, and why. Where patience is ONCE the first failure raises `GivenUp` instead. With a
-    `failure` it has been tried already, and came to that.
+    Args:
+        description: Names the action in errors and for `on_failure`.
+        attempt: The action.
+        mode: Whether to retry at all.
+        backoff_range: The initial and the maximum delay, in seconds.
+        on_failure: Called with the description, the number of failures so far, and the error.
+        failure: The error of a first attempt that the caller has already made.
+
+    Raises:
+        ProtocolError: Raised by `attempt`; it is never retried.
+        RetryAbandoned: The action failed and `mode` is ONCE.
     """
-    pause, most = pauses
+    backoff, max_backoff = backoff_range
     failures = 0
     while True:
         try:
@@ -46,10 +56,10 @@ async def keep_trying(
         except ProtocolError:
             raise
         except Exception as error:
-            if patience is Patience.ONCE:
-                raise GivenUp(f"{what}: {error}") from error
+            if mode is Patience.ONCE:
+                raise GivenUp(f"{description}: {error}") from error
             failures += 1
-            failed(what, failures, error)
+            on_failure(description, failures, error)
         failure = None
-        await asyncio.sleep(random.uniform(pause / 2, pause))
-        pause = min(pause * 2, most)
+        await asyncio.sleep(random.uniform(backoff / 2, backoff))
+        backoff = min(backoff * 2, max_backoff)

@@ -1,7 +1,7 @@
-"""Whether something failed because this process, or a server, has run short for a moment.
+"""Detect failures caused by temporary resource exhaustion in this process or on a server.
 
-Threads, files, memory and connections come back when others are done with theirs. So it says
-nothing of the work that met it, which is done again later.
+Threads, file descriptors, memory and connections become available again when others release them.
+Such a failure is not the operation's fault, so the operation is retried later.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _TEXTS = (
     "queuepool limit",  # of SQLAlchemy
 )
 _POOL = "PoolTimeout"
-"""What psycopg_pool and httpx call it when no connection has become free."""
+"""Name of the exception that psycopg_pool and httpx raise when no connection is free."""
 
 
 class RunsShort(Exception):
-    """It could not be done now, for want of something that comes back."""
+    """An operation cannot run now because a resource is temporarily exhausted."""
 
 
 def is_short(error: BaseException) -> bool:
-    """Whether this, or what it was raised from, is for want of something that comes back."""
+    """Return whether the error, or one of its causes, indicates temporary resource exhaustion."""
     return any(map(_is_short, _chain(error)))
 
 
@@ -50,6 +50,6 @@ def _is_short(error: BaseException) -> bool:
     if isinstance(error, OSError) and error.errno in _NUMBERS:
         return True
     if isinstance(error, TransactionError):
-        return False  # its text may tell of another process, or of long ago
+        return False  # its text may describe another process, or an old failure
     text = str(error).lower()
-    return any(each in text for each in _TEXTS)
+    return any(message in text for message in _TEXTS)

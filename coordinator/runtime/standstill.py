@@ -1,7 +1,7 @@
-"""Sees what an event loop does while it should do something else.
+"""Watchdog that finds the code that blocks an event loop.
 
-A thread looks a few times a second whether the loop's alarm is overdue. Only then does it look at
-the thread of the loop, for the line that blocks it.
+A thread checks a few times per second whether the loop's deadline timer is overdue. Only then does
+it inspect the stack of the loop's thread.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from syncpoint.coordinator.runtime import places
 from syncpoint.coordinator.runtime.alarm import alarm_of
 
 LOOK_SECONDS = 0.25
-"""Between two looks."""
+"""Seconds between two checks."""
 
 _seen: dict[asyncio.AbstractEventLoop, tuple[float, str]] = {}
-"""When a loop was seen standing still last, and where."""
+"""For each loop, when and where it was last found blocked."""
 
 
 class Watch:
-    """Of the running event loop, by a thread of its own, until `stop`."""
+    """A thread that monitors the running event loop from construction until `stop`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -32,24 +32,24 @@ class Watch:
         threading.Thread(target=self._look, name="syncpoint watch", daemon=True).start()
 
     def stop(self) -> None:
-        """Harmless when repeated."""
+        """Stop monitoring. Idempotent."""
         self._stopped.set()
 
     def _look(self) -> None:
         while not self._stopped.wait(LOOK_SECONDS):
-            if self._alarm.is_overdue and (place := _place_of(self._watched)):
-                _seen[self._loop] = monotonic(), place
+            if self._alarm.is_overdue and (location := _place_of(self._watched)):
+                _seen[self._loop] = monotonic(), location
         _seen.pop(self._loop, None)
 
 
 def place_since(loop: asyncio.AbstractEventLoop, since: float) -> str:
-    """Where the loop was seen standing still after that time of its clock; empty if it was not."""
-    when, place = _seen.get(loop, (0.0, ""))
-    return place if when >= since else ""
+    """Return where the loop was found blocked after the monotonic time `since`, or ""."""
+    when, location = _seen.get(loop, (0.0, ""))
+    return location if when >= since else ""
 
 
 def _place_of(thread: int) -> str:
-    """The innermost code of a user that the loop of that thread runs."""
+    """Return the location of the innermost user code that the thread's event loop is running."""
     frame = sys._current_frames().get(thread)
     while frame is not None and places.package_of(frame) != "asyncio":
         if places.is_of_a_user(frame):

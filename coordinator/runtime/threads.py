@@ -1,4 +1,4 @@
-"""From threads to an event loop and back: what the synchronous face stands on."""
+"""Bridge from threads to an event loop, on which the synchronous API is built."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SOON_SECONDS = 1.0
 
 
 class LoopStandsStill(ConfigurationError):
-    """An event loop did nothing for too long. How far it has come with the coroutine is unknown."""
+    """An event loop was unresponsive for too long. The coroutine's progress is unknown."""
 
 
 def run_on(
@@ -26,11 +26,14 @@ def run_on(
     coroutine: Coroutine[Any, Any, _T],
     seconds: float = STILL_SECONDS,
 ) -> _T:
-    """Run a coroutine on a loop of another thread and wait for it; raises what it raises.
+    """Run a coroutine on another thread's event loop, and return its result or raise its error.
 
-    It sees the caller's context variables. When the waiting thread is interrupted, by Ctrl-C for
-    instance, the coroutine is cancelled. Raises `RuntimeError` if the loop is closed, and
-    `LoopStandsStill` if it does nothing at all for so many seconds.
+    The coroutine sees the caller's context variables. It is cancelled if the waiting thread is
+    interrupted, for example by Ctrl-C.
+
+    Raises:
+        RuntimeError: The loop is closed.
+        EventLoopBlocked: The loop ran no callback for `seconds`.
     """
     if loop.is_closed():
         coroutine.close()
@@ -44,15 +47,15 @@ def run_on(
 
 
 def _result(future: Future[_T], loop: asyncio.AbstractEventLoop, seconds: float) -> _T:
-    with suppress(TimeoutError):  # it may be the coroutine's own
+    with suppress(TimeoutError):  # if the coroutine raised it, it is raised again below
         return future.result(_SOON_SECONDS)
     while not future.done():
-        runs = threading.Event()
-        loop.call_soon_threadsafe(runs.set)
+        responded = threading.Event()
+        loop.call_soon_threadsafe(responded.set)
         wait([future], seconds)
-        if not (future.done() or runs.is_set()):
+        if not (future.done() or responded.is_set()):
             raise LoopStandsStill(
-                f"the event loop has stood still for {seconds:.1f} s, perhaps because it waits "
+                f"the event loop has been blocked for {seconds:.1f} s, perhaps because it waits "
                 "for this thread: wait for threads with `await asyncio.to_thread(...)`, never "
                 "with `.result()` or `.join()` in a coroutine"
             )
@@ -60,25 +63,25 @@ def _result(future: Future[_T], loop: asyncio.AbstractEventLoop, seconds: float)
 
 
 class _Executor(ThreadPoolExecutor):
-    """Also serves threads that outlive the main one, after whose end Python's refuses all work.
+    """Executor that still works after the main thread has ended, when Python's rejects all work.
 
-    Then each call stops the loop for its time; without it names of hosts could not be looked up.
+    It then runs each call inline, which blocks the loop. Otherwise DNS lookups would fail.
     """
 
     def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
         try:
             return super().submit(fn, *args, **kwargs)
         except RuntimeError:
-            answer: Future[_T] = Future()
+            future: Future[_T] = Future()
             try:
-                answer.set_result(fn(*args, **kwargs))
+                future.set_result(fn(*args, **kwargs))
             except Exception as error:
-                answer.set_exception(error)
-            return answer
+                future.set_exception(error)
+            return future
 
 
 class LoopThread:
-    """An event loop in a daemon thread of its own, from now until `stop`."""
+    """An event loop that runs in its own daemon thread from construction until `stop`."""
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.new_event_loop()
@@ -90,7 +93,7 @@ class LoopThread:
         return run_on(self.loop, coroutine)
 
     def stop(self) -> None:
-        """End the loop once what is due now has run, and its thread."""
+        """Stop the loop after the callbacks that are ready, and join its thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()

@@ -12,15 +12,16 @@ from syncpoint.coordinator.participant import Finding, Level
 
 _VERSION_LEAST = (1, 7)
 _ELECTION_MILLISECONDS = 1000
-"""With `raft_multiplier` 1; the default is 5."""
+"""The election timeout with `raft_multiplier = 1`. Consul's default multiplier is 5."""
 
 
-async def look_at_servers(keys: Consul) -> list[Finding]:
-    return list(findings_of(await keys.servers(), await keys.agent()))
+async def look_at_servers(client: Consul) -> list[Finding]:
+    """Query the servers and the agent, and return the findings."""
+    return list(findings_of(await client.servers(), await client.agent()))
 
 
 def findings_of(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterator[Finding]:
-    """`agent` is what `/v1/agent/self` answers; None if this token may not ask."""
+    """Yield findings. `agent` is the response of `/v1/agent/self`, or None if access is denied."""
     if len(servers) < 3:
         message = f"{len(servers)} Consul servers hold the log: the loss of one stops or loses it"
         yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
@@ -29,10 +30,10 @@ def findings_of(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterato
     if agent is None:
         return
     version = str(agent.get("Config", {}).get("Version", ""))
-    found = re.match(r"(\d+)\.(\d+)", version)
-    if found is not None and (int(found[1]), int(found[2])) < _VERSION_LEAST:
+    match = re.match(r"(\d+)\.(\d+)", version)
+    if match is not None and (int(match[1]), int(match[2])) < _VERSION_LEAST:
         message = f"the agent is Consul {version}: a log needs 1.7 or later"
-        yield must("version", message, "upgrade it, or name another place in the log's URL")
+        yield must("version", message, "upgrade it, or use another location in the log's URL")
     seconds = _seconds(str(agent.get("DebugConfig", {}).get("ConsulRaftElectionTimeout", "")))
     if seconds * 1000 > _ELECTION_MILLISECONDS:
         message = f"after the loss of its leader Consul waits {seconds:g} s before it elects one"
@@ -41,6 +42,6 @@ def findings_of(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterato
 
 
 def _seconds(text: str) -> float:
-    """As Go writes a duration of this size: 5s, 1.5s or 500ms."""
-    found = re.fullmatch(r"([\d.]+)(ms|s)", text)
-    return 0.0 if found is None else float(found[1]) / (1000 if found[2] == "ms" else 1)
+    """Parse a short Go duration, such as 5s, 1.5s or 500ms, into seconds."""
+    match = re.fullmatch(r"([\d.]+)(ms|s)", text)
+    return 0.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)

@@ -1,4 +1,4 @@
-"""A decision log in Consul: an answer is given when a majority of its servers has it on disk."""
+"""Decision log in Consul. A write is acknowledged once a majority has it on disk."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from syncpoint.coordinator.participant import Finding
 
 
 class ConsulLog(SilentLog):
-    """A log in Consul."""
+    """A decision log below a prefix in Consul's key-value store."""
 
     place: ConsulPlace
 
-    def __init__(self, place: ConsulPlace) -> None:
-        super().__init__(place, place.prefix)
+    def __init__(self, location: ConsulPlace) -> None:
+        super().__init__(location, location.prefix)
 
     def _connect(self) -> Consul:
         return Consul(self.place)
 
-    async def _look_at_servers(self, keys: Consul) -> list[Finding]:
-        return await inspection.look_at_servers(keys)
+    async def _look_at_servers(self, client: Consul) -> list[Finding]:
+        return await inspection.look_at_servers(client)

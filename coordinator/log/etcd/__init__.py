@@ -1,4 +1,4 @@
-"""A decision log in etcd, shared by the processes of many machines; see `log`."""
+"""Decision log in etcd, shared by processes on many machines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Making room: what etcd keeps of former values is not needed."""
+"""Compaction of etcd's revision history, which the log does not need."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from syncpoint.coordinator.stores.operations import Conditional, Pair, Put
 logger = logging.getLogger("syncpoint.log")
 
 HISTORY_SECONDS = 300.0
-"""What etcd keeps at least of former values, for others who follow its changes: as Kubernetes."""
+"""Minimum history to retain for other clients that watch etcd. Kubernetes uses the same value."""
 AUTOMATIC_SECONDS = 4000.0
-"""Within an hour etcd drops former values by itself, if it was told to."""
-ONLY_ROOT = "only a user with the role root may drop them"
+"""Seconds to wait for etcd's automatic compaction, which runs within an hour if enabled."""
+ONLY_ROOT = "only a user with the role root may compact them"
 AUTOMATIC = "start every member with --auto-compaction-retention=10m"
 
 
 class Compaction:
-    """Lets etcd drop former values once they are old, by one of the members at a time.
+    """Compactor of old etcd revisions. Only one Syncpoint process compacts at a time.
 
-    Whoever has seen the key `compaction` unchanged for `HISTORY_SECONDS` knows that everything
-    before its last change is older than that, writes it again, and compacts up to that change.
+    A process that sees the key `compaction` unchanged for `HISTORY_SECONDS` knows that all earlier
+    revisions are older than that. It rewrites the key and compacts up to its previous revision.
 
-    Where only root may do that, it watches whether etcd does it by itself.
+    If only root may compact, it checks that etcd compacts automatically.
     """
 
     def __init__(self, etcd: Etcd, prefix: str) -> None:
@@ -37,10 +37,10 @@ class Compaction:
         self._seen: Pair | None = None
         self._since = 0.0
         self._left: tuple[int, float] | None = None
-        """A revision that this process may not drop, and since when it is watched."""
+        """A revision that this process may not compact, and when monitoring of it started."""
 
     async def compact(self, store: Store) -> None:
-        """Compact if it is time. Raises `LogUnavailable`."""
+        """Compact if it is due. Raises `LogUnavailable`."""
         key, now = self._key, asyncio.get_running_loop().time()
         (pair,) = await store.read_ones(key)
         if pair is not None and (self._seen is None or pair.modified != self._seen.modified):
@@ -50,10 +50,10 @@ class Compaction:
             return
         step = Conditional((is_unchanged(key, pair),), (Put(key, b""),))
         try:
-            (done,) = await store.write(step)
-            is_ours = done.succeeded
+            (result,) = await store.write(step)
+            is_ours = result.succeeded
         except LogFull:
-            self._since, is_ours = now, True  # all members do it then, which does no harm
+            self._since, is_ours = now, True  # every process compacts then, which is harmless
         if is_ours and pair is not None:
             try:
                 if not await available(self._etcd.compact(pair.modified)):
@@ -62,7 +62,7 @@ class Compaction:
                 _complain(str(error))
 
     async def _watch(self, revision: int, now: float) -> None:
-        """Complain once an hour about what nobody else drops."""
+        """Warn about once an hour if the revision is still not compacted."""
         first, since = self._left = self._left or (revision, now)
         if await available(self._etcd.has_dropped(first)):
             self._left = None
@@ -71,6 +71,6 @@ class Compaction:
             _complain(f"{ONLY_ROOT}: {AUTOMATIC}")
 
 
-def _complain(why: str) -> None:
-    message = "etcd keeps former values, and grows: %s"
-    log_event(logger, logging.WARNING, "no-compaction", message, why, error=why)
+def _complain(reason: str) -> None:
+    message = "etcd keeps old revisions, and grows: %s"
+    log_event(logger, logging.WARNING, "no-compaction", message, reason, error=reason)

@@ -1,7 +1,7 @@
-"""`syncpoint check` for a log in etcd: its members, their room and their disks, and what is in it.
+"""`syncpoint check` for a log in etcd: members, free space, durability and contents.
 
-No key is written. What etcd's own interface does not tell, such as how often it has synced to disk,
-is read from the page `/metrics` of each member, where that can be reached.
+No key is written. Data that etcd's API does not provide, such as the number of fsyncs, is read from
+each member's `/metrics` page if that is reachable.
 """
 
 from __future__ import annotations
@@ -44,112 +44,116 @@ _LOOKS_MOST = 3
 _PAUSE_SECONDS = 0.2
 
 
-async def inspect(place: EtcdPlace, layout: Layout, settings: Settings) -> LogCheck:
-    """What can be seen of the log without opening it as a log."""
-    etcd = Etcd(place)
+async def inspect(location: EtcdPlace, layout: Layout, settings: Settings) -> LogCheck:
+    """Check the log without opening or creating it."""
+    etcd = Etcd(location)
     try:
         await etcd.open()
         members = await etcd.status()
-        cluster = cluster_of(members, place)
+        cluster = cluster_of(members, location)
         voters = await count_voters(etcd, members)
-        pages = await _pages(place, members)
-        lazy = await _lazy(etcd, place, layout, members, pages)
+        metrics = await _pages(location, members)
+        unsynced = await _lazy(etcd, location, layout, members, metrics)
         may_compact = await etcd.compact(_AHEAD)
-        log, inside = await look_inside(etcd, place, layout, settings, cluster)
+        log, contents = await look_inside(etcd, location, layout, settings, cluster)
     except (ConfigurationError, LogUnavailable) as error:
-        fix = "mend that, or name another place in the log's URL"
-        return LogCheck(None, [must("place", f"{place} cannot be used: {one_line(error)}", fix)])
+        fix = "fix that, or use another location in the log's URL"
+        return LogCheck(None, [must("place", f"{location} cannot be used: {one_line(error)}", fix)])
     finally:
         await etcd.close()
     return LogCheck(
         log,
         [
-            _place(place, members),
+            _place(location, members),
             *_hidden(members),
             of_version(members, voters),
-            _space(members, pages),
-            *([] if may_compact else [_former_values(pages)]),
-            _durability(members, pages, lazy),
-            *_clocks(pages),
-            *inside,
+            _space(members, metrics),
+            *([] if may_compact else [_former_values(metrics)]),
+            _durability(members, metrics, unsynced),
+            *_clocks(metrics),
+            *contents,
         ],
     )
 
 
-def _place(place: EtcdPlace, members: Sequence[MemberStatus]) -> Finding:
-    away = [f"{each.endpoint} ({each.failure})" for each in members if each.failure]
-    if away:
+def _place(location: EtcdPlace, members: Sequence[MemberStatus]) -> Finding:
+    unreachable = [f"{member.endpoint} ({member.failure})" for member in members if member.failure]
+    if unreachable:
         fix = "start them again: if one more is lost, every commit may stop"
-        return Finding("place", Level.NOTE, f"{place}: no answer from {', '.join(away)}", fix)
+        return Finding(
+            "place", Level.NOTE, f"{location}: no answer from {', '.join(unreachable)}", fix
+        )
     if len(members) == 1:
-        message = f"{place} is a single member: if it or its disk is lost, nothing can commit"
+        message = f"{location} is a single member: if it or its disk is lost, nothing can commit"
         fix = "run three on separate machines, and name them all in the log's URL"
         return Finding("place", Level.NOTE, message, fix)
-    return Finding("place", Level.OK, f"{place}: all {len(members)} members answer")
+    return Finding("place", Level.OK, f"{location}: all {len(members)} members answer")
 
 
 def _hidden(members: Sequence[MemberStatus]) -> Iterator[Finding]:
-    """What could not be asked, as only root may."""
-    hidden = [each for each in members if each.only_root]
-    unseen = [each.endpoint for each in hidden if each.surplus is None]
+    """Report members whose status is available only to root."""
+    hidden = [member for member in members if member.only_root]
+    unseen = [member.endpoint for member in hidden if member.surplus is None]
     if unseen:
         message = (
-            f"{', '.join(unseen)} hides its version, its room and whether it was restored from a "
-            f"snapshot: {UNSEEN}"
+            f"{', '.join(unseen)} hides its version, its free space and whether it was restored "
+            f"from a snapshot: {UNSEEN}"
         )
         yield Finding("status", Level.NOTE, message, SEEN_AGAIN)
     elif hidden:
-        message = "etcd tells it to root alone: the pages that it shows to everybody were read"
+        message = "etcd reports it only to root: its public HTTP pages were read instead"
         yield Finding("status", Level.OK, message)
 
 
 def of_version(members: Sequence[MemberStatus], voters: int | None = None) -> Finding:
-    """Whether one of them is known to lose data. All that vote are named unless it is said."""
+    """Report versions known to lose data. `voters` defaults to the number of `members`."""
     versions = versions_of(members)
-    wrong, fix = known_flaws(versions, voters or len(members))
-    if wrong:
-        return must("version", f"etcd loses decisions: {wrong}", fix)
+    problem, fix = known_flaws(versions, voters or len(members))
+    if problem:
+        return must("version", f"etcd loses decisions: {problem}", fix)
     return Finding("version", Level.OK, f"etcd {', '.join(versions) or 'of an unknown version'}")
 
 
-def _space(members: Sequence[MemberStatus], pages: Mapping[str, Metrics]) -> Finding:
-    alarms = [said for each in members for said in each.errors if "alarm:" in said]
+def _space(members: Sequence[MemberStatus], metrics: Mapping[str, Metrics]) -> Finding:
+    alarms = [error for member in members for error in member.errors if "alarm:" in error]
     if alarms:
         return must(
             "space" if "NOSPACE" in alarms[0] else "alarm",
-            f"etcd has raised an alarm, and takes nothing: {', '.join(sorted(set(alarms)))}",
-            "for NOSPACE make room: etcdctl defrag, raise --quota-backend-bytes if that is not "
-            "enough, then etcdctl alarm disarm; for CORRUPT replace that member",
+            f"etcd has raised an alarm, and rejects writes: {', '.join(sorted(set(alarms)))}",
+            "for NOSPACE free up space: etcdctl defrag, raise --quota-backend-bytes if that is "
+            "not enough, then etcdctl alarm disarm; for CORRUPT replace that member",
         )
-    size = max(each.size for each in members)
+    size = max(member.size for member in members)
     if not size:
-        return Finding("space", Level.NOTE, "how full etcd is cannot be seen", SEEN_AGAIN)
-    known = [each.quota for each in members if each.quota]
-    known += [each.quota for each in pages.values() if each.quota]
+        return Finding("space", Level.NOTE, "etcd's space usage is not available", SEEN_AGAIN)
+    known = [member.quota for member in members if member.quota]
+    known += [member.quota for member in metrics.values() if member.quota]
     quota = min(known, default=QUOTA_DEFAULT)
-    told = f"{size // MEGABYTE} MB of a quota of {quota // MEGABYTE} MB"
+    usage = f"{size // MEGABYTE} MB of a quota of {quota // MEGABYTE} MB"
     if size > FULL_AT * quota:
         fix = "raise --quota-backend-bytes, or lower retention and key_retention; then defragment"
-        return Finding("space", Level.NOTE, f"{told}: when it is full nothing can begin", fix)
-    return Finding("space", Level.OK, told)
+        return Finding("space", Level.NOTE, f"{usage}: when it is full nothing can begin", fix)
+    return Finding("space", Level.OK, usage)
 
 
-def _former_values(pages: Mapping[str, Metrics]) -> Finding:
-    """Whether etcd drops them by itself, where this user may not."""
-    present = time.time()
-    if pages and all(present - each.compacted < _AUTOMATIC_SECONDS for each in pages.values()):
-        return Finding("former values", Level.OK, "etcd drops them by itself")
-    message = f"etcd keeps them until it is full, unless it drops them by itself: {ONLY_ROOT}"
+def _former_values(metrics: Mapping[str, Metrics]) -> Finding:
+    """Check that etcd compacts automatically, for a user who may not compact."""
+    now = time.time()
+    if metrics and all(now - page.compacted < _AUTOMATIC_SECONDS for page in metrics.values()):
+        return Finding("former values", Level.OK, "etcd compacts them automatically")
+    message = (
+        f"etcd keeps them until it is full, unless it compacts them automatically: {ONLY_ROOT}"
+    )
     return Finding("former values", Level.NOTE, message, AUTOMATIC)
 
 
 def _durability(
-    members: Sequence[MemberStatus], pages: Mapping[str, Metrics], lazy: Collection[str]
+    members: Sequence[MemberStatus], metrics: Mapping[str, Metrics], unsynced: Collection[str]
 ) -> Finding:
-    if lazy:
-        message = f"{', '.join(lazy)} answers before its disk has the decision"
+    if unsynced:
+        message = f"{', '.join(unsynced)} acknowledges a decision before it is on disk"
         return must("durability", message, "start every member without --unsafe-no-fsync")
-    if len(pages) < sum(not each.failure for each in members):
+    if len(metrics) < sum(not member.failure for member in members):
         return Finding(
             "durability",
             Level.NOTE,
@@ -160,42 +164,44 @@ def _durability(
     return Finding("durability", Level.OK, "every member syncs to its disk before it answers")
 
 
-def _clocks(pages: Mapping[str, Metrics]) -> Iterator[Finding]:
-    """No decision rests on them, but ids are drawn by this clock and must not fall behind."""
-    most = max((each.ahead for each in pages.values()), key=abs, default=0.0)
-    if abs(most) > CLOCK_SECONDS_MOST:
-        message = f"this machine's clock and those of etcd are {abs(most):.0f} s apart"
-        fix = "let all machines follow a time server (NTP)"
+def _clocks(metrics: Mapping[str, Metrics]) -> Iterator[Finding]:
+    """Report clock skew. No decision depends on clocks, but new ids must not fall behind."""
+    skew = max((page.ahead for page in metrics.values()), key=abs, default=0.0)
+    if abs(skew) > CLOCK_SECONDS_MOST:
+        message = f"this machine's clock and those of etcd are {abs(skew):.0f} s apart"
+        fix = "synchronize the clocks of all machines with NTP"
         yield Finding("clocks", Level.NOTE, message, fix)
 
 
 async def _lazy(
     etcd: Etcd,
-    place: EtcdPlace,
+    location: EtcdPlace,
     layout: Layout,
     members: Sequence[MemberStatus],
     before: Mapping[str, Metrics],
 ) -> list[str]:
-    """The endpoints that take a step, one that changes no key, without syncing it to disk."""
-    never = f"{place.prefix}/quota".encode()
-    impossible = Compare(never, Target.CREATED, Relation.LESS, 0)
-    step = Conditional((impossible,), (Delete(never),))
-    lazy = list(before)
-    for _ in range(_LOOKS_MOST):  # a follower takes it a moment later
+    """Return the endpoints that apply a no-op write without syncing it to disk."""
+    unused_key = f"{location.prefix}/quota".encode()
+    impossible = Compare(unused_key, Target.CREATED, Relation.LESS, 0)
+    step = Conditional((impossible,), (Delete(unused_key),))
+    unsynced = list(before)
+    for _ in range(_LOOKS_MOST):  # a follower applies the write slightly later
         await etcd.perform(step)
-        after = await _pages(place, members)
-        lazy = [
-            each for each in lazy if each in after and after[each].synced == before[each].synced
+        after = await _pages(location, members)
+        unsynced = [
+            endpoint
+            for endpoint in unsynced
+            if endpoint in after and after[endpoint].synced == before[endpoint].synced
         ]
-        if not lazy:
+        if not unsynced:
             break
         await asyncio.sleep(_PAUSE_SECONDS)
-    return lazy
+    return unsynced
 
 
-async def _pages(place: EtcdPlace, members: Sequence[MemberStatus]) -> dict[str, Metrics]:
-    """By endpoint, what can be read of those that answer."""
-    endpoints = [each.endpoint for each in members if not each.failure]
-    asked = (read_metrics(place, each) for each in endpoints)
-    found = zip(endpoints, await asyncio.gather(*asked), strict=True)
-    return {endpoint: page for endpoint, page in found if page is not None}
+async def _pages(location: EtcdPlace, members: Sequence[MemberStatus]) -> dict[str, Metrics]:
+    """Return the metrics of the reachable members, by endpoint."""
+    endpoints = [member.endpoint for member in members if not member.failure]
+    requests = (read_metrics(location, member) for member in endpoints)
+    results = zip(endpoints, await asyncio.gather(*requests), strict=True)
+    return {endpoint: page for endpoint, page in results if page is not None}

@@ -1,4 +1,4 @@
-"""A decision log in etcd: an answer is given when a majority of its members has it on disk."""
+"""Decision log in etcd. A write is acknowledged once a majority has it on disk."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from syncpoint.coordinator.stores.base import Origin
 
 
 class EtcdLog(SharedLog):
-    """A log in etcd."""
+    """A decision log below a prefix in etcd."""
 
     place: EtcdPlace
 
-    def __init__(self, place: EtcdPlace) -> None:
-        super().__init__(place, place.prefix)
+    def __init__(self, location: EtcdPlace) -> None:
+        super().__init__(location, location.prefix)
         self._compaction: Compaction | None = None
 
     def _connect(self) -> Etcd:
         return Etcd(self.place)
 
-    async def _look(self, keys: Etcd) -> Origin:
-        self._compaction = Compaction(keys, self.place.prefix)
-        return await look(keys, self.place)
+    async def _look(self, client: Etcd) -> Origin:
+        self._compaction = Compaction(client, self.place.prefix)
+        return await look(client, self.place)
 
-    async def _confirm_rollback(self, keys: Etcd, before: Origin) -> Origin | None:
+    async def _confirm_rollback(self, client: Etcd, before: Origin) -> Origin | None:
         # A member that is catching up looks restored too, but then another one is up to date.
-        members = [member for member in await keys.status() if not member.failure]
+        members = [member for member in await client.status() if not member.failure]
         if any(member.continues(before.cluster, before.surplus) for member in members):
             return None
         return cluster_of(members, self.place)

@@ -1,6 +1,6 @@
-"""Which versions of etcd are known to lose what they have acknowledged, and when.
+"""Versions of etcd that are known to lose acknowledged writes, and under which conditions.
 
-Read off the change logs of etcd 3.4 and 3.5 and its notice about inconsistent data.
+The sources are the change logs of etcd 3.4 and 3.5 and etcd's notice about data inconsistency.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ _NUMBERS = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
 
 class Flaw(msgspec.Struct, frozen=True):
-    """A fault in the versions from `first` up to `mended`, which does not have it any more."""
+    """A bug in the versions from `first` up to, but not including, `fixed_in`."""
 
     first: Version
     mended: Version
     loses: str
     alone_only: bool = False
-    """Only where a single member votes."""
+    """True if the bug affects only clusters with a single voting member."""
 
     def is_in(self, version: Version, voters: int) -> bool:
         return self.first <= version < self.mended and (voters == 1 or not self.alone_only)
@@ -42,46 +42,49 @@ FLAWS = (
 
 
 def known_flaws(versions: Collection[str], voters: int) -> tuple[str, str]:
-    """What members of these versions lose, and the fix; both empty where nothing is known."""
-    found: dict[str, list[str]] = {}
+    """Return a description of these versions' bugs and the fix, or two empty strings."""
+    versions_by_effect: dict[str, list[str]] = {}
     upgrades: dict[str, None] = {}
     for name in sorted(versions):
         version = _read(name)
-        flaws = [each for each in FLAWS if version and each.is_in(version, voters)]
-        for flaw in flaws:
-            found.setdefault(flaw.loses, []).append(name)
-        if flaws:
-            upgrades[_named(max(each.mended for each in flaws))] = None
-    wrong = "; ".join(f"with {', '.join(names)} {loses}" for loses, names in found.items())
-    if not wrong:
+        bugs = [bug for bug in FLAWS if version and bug.is_in(version, voters)]
+        for bug in bugs:
+            versions_by_effect.setdefault(bug.loses, []).append(name)
+        if bugs:
+            upgrades[_named(max(bug.mended for bug in bugs))] = None
+    problem = "; ".join(
+        f"with {', '.join(names)} {effect}" for effect, names in versions_by_effect.items()
+    )
+    if not problem:
         return "", ""
-    return wrong, f"upgrade etcd to {' or '.join(upgrades)} or later, one member at a time"
+    return problem, f"upgrade etcd to {' or '.join(upgrades)} or later, one member at a time"
 
 
 async def count_voters(etcd: Etcd, members: Sequence[MemberStatus]) -> int:
-    """How many members decide, of which the log's URL need not name all.
+    """Return the number of voting members, which the log's URL need not all list.
 
-    It is asked only where that matters. Where etcd does not say, those that are named are all.
+    etcd is queried only if the number affects a known bug. If that fails, the listed members are
+    counted.
     """
-    named = len({each.member or each.endpoint for each in members})
+    listed = len({member.member or member.endpoint for member in members})
     versions = versions_of(members)
     if known_flaws(versions, 1) == known_flaws(versions, 2):
-        return named
+        return listed
     try:
         return await etcd.count_voters()
     except (ConfigurationError, LogUnavailable):
-        return named
+        return listed
 
 
 def versions_of(members: Sequence[MemberStatus]) -> list[str]:
-    """Those of the members that have answered, each once."""
-    return sorted({each.version for each in members if each.version})
+    """Return the distinct versions of the reachable members."""
+    return sorted({member.version for member in members if member.version})
 
 
 def _read(name: str) -> Version:
-    found = _NUMBERS.match(name)
-    return tuple(int(each) for each in found.groups()) if found else ()
+    match = _NUMBERS.match(name)
+    return tuple(int(part) for part in match.groups()) if match else ()
 
 
 def _named(version: Version) -> str:
-    return ".".join(str(each) for each in version)
+    return ".".join(str(part) for part in version)

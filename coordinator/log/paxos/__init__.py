@@ -1,4 +1,4 @@
-"""A decision log in three or five PostgreSQL databases, of which a majority has to live."""
+"""Decision log in three or five PostgreSQL databases, of which a majority must be up."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`syncpoint check` for a log in several databases: each of them, which count, and what is in it.
+"""`syncpoint check` for a Paxos log: each database, the voting members, and the contents.
 
-No table is made.
+No table is created.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _OFF = (
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """One database: its version and settings, or why it does not answer."""
+    """The version and settings of one database, or the reason why it is unreachable."""
 
     place: PostgreSQLPlace
     failure: str = ""
@@ -41,65 +41,74 @@ class Seen(msgspec.Struct, frozen=True):
     off: Sequence[str] = ()
 
 
-async def inspect(place: PaxosPlace, layout: Layout, settings: Settings) -> LogCheck:
-    """What can be seen of the log without making one."""
-    seen = await asyncio.gather(*map(_look, place.databases))
-    each = [finding for database in seen for finding in _told(database)]
-    if not any(database.has_tables for database in seen):
-        return LogCheck(None, [*each, _nothing(place, seen)])
-    keys = Paxos(place, makes_tables=False)
+async def inspect(location: PaxosPlace, layout: Layout, settings: Settings) -> LogCheck:
+    """Check the log without creating it."""
+    statuses = await asyncio.gather(*map(_look, location.databases))
+    findings = [finding for database in statuses for finding in _told(database)]
+    if not any(database.has_tables for database in statuses):
+        return LogCheck(None, [*findings, _nothing(location, statuses)])
+    client = Paxos(location, makes_tables=False)
     try:
-        await keys.open()
-        log, inside = await look_inside(keys, place, layout, settings, AnyCluster())
-        members = await _members(keys)
+        await client.open()
+        log, contents = await look_inside(client, location, layout, settings, AnyCluster())
+        members = await _members(client)
     except (ConfigurationError, LogUnavailable) as error:
         fix = "bring back a majority of its databases"
-        return LogCheck(None, [*each, must("place", one_line(error), fix)])
+        return LogCheck(None, [*findings, must("place", one_line(error), fix)])
     finally:
-        await keys.close()
-    return LogCheck(log, [*each, *members, *inside])
+        await client.close()
+    return LogCheck(log, [*findings, *members, *contents])
 
 
-async def _look(place: PostgreSQLPlace) -> Seen:
+async def _look(location: PostgreSQLPlace) -> Seen:
     try:
-        session = await Session.open(place, _SECONDS)
+        session = await Session.open(location, _SECONDS)
         try:
-            state = await state_of(session, place, _SECONDS)
-            (off,) = await session.ask(_OFF, _SECONDS)
-            has_tables = await find_table(session, place, _SECONDS, "acceptor")
+            state = await state_of(session, location, _SECONDS)
+            (disabled,) = await session.ask(_OFF, _SECONDS)
+            has_tables = await find_table(session, location, _SECONDS, "acceptor")
         finally:
             session.close()
     except (ConfigurationError, LogUnavailable) as error:
-        return Seen(place, one_line(error))
-    return Seen(place, "", state.version // 10000, has_tables, [name for (name,) in off])
+        return Seen(location, one_line(error))
+    return Seen(location, "", state.version // 10000, has_tables, [name for (name,) in disabled])
 
 
-def _told(seen: Seen) -> Iterator[Finding]:
-    if seen.failure:
-        fix = "bring it back: the log stops when a majority of its databases is away"
-        yield Finding("database", Level.NOTE, seen.failure, fix)
+def _told(status: Seen) -> Iterator[Finding]:
+    if status.failure:
+        fix = "bring it back: the log stops when a majority of its databases is unreachable"
+        yield Finding("database", Level.NOTE, status.failure, fix)
         return
-    if seen.off:
-        off = " and ".join(seen.off)
-        message = f"{seen.place}: {off} is off: a power cut loses decisions that were answered"
-        yield must("database", message, f"set {off} to on, and restart the server")
+    if status.off:
+        disabled = " and ".join(status.off)
+        message = f"{status.place}: {disabled} is off: a power failure loses acknowledged decisions"
+        yield must("database", message, f"set {disabled} to on, and restart the server")
         return
-    yield Finding("database", Level.OK, f"{seen.place}: PostgreSQL {seen.version}")
+    yield Finding("database", Level.OK, f"{status.place}: PostgreSQL {status.version}")
 
 
-def _nothing(place: PaxosPlace, seen: Sequence[Seen]) -> Finding:
-    if any(database.failure for database in seen):
-        message = f"{place} has no decision log yet, and to make one all databases have to answer"
-        return must("log", message, "bring back those that are away, or correct the log's URL")
-    return Finding("log", Level.OK, f"{place} is empty: the first process that opens it makes it")
+def _nothing(location: PaxosPlace, statuses: Sequence[Seen]) -> Finding:
+    if any(database.failure for database in statuses):
+        message = (
+            f"{location} has no decision log yet, and creating one requires all databases to be "
+            "reachable"
+        )
+        return must(
+            "log", message, "bring back the unreachable databases, or correct the log's URL"
+        )
+    return Finding(
+        "log", Level.OK, f"{location} is empty: the first process that opens it creates the log"
+    )
 
 
-async def _members(keys: Paxos) -> list[Finding]:
+async def _members(client: Paxos) -> list[Finding]:
     """Report how many members have every decision, and what is wrong with the others."""
-    view = await keys.find()
+    view = await client.find()
     # Unlike `view.known`, this includes the last write, which no later write has confirmed.
-    known = keys.proposer.states[view.primary].last if view.primary in keys.proposer.states else 0
-    states = await keys.catch_up(known, _SECONDS)
+    known = (
+        client.proposer.states[view.primary].last if view.primary in client.proposer.states else 0
+    )
+    states = await client.catch_up(known, _SECONDS)
     complete = {
         state.id
         for state in states.values()
@@ -112,6 +121,6 @@ async def _members(keys: Paxos) -> list[Finding]:
         Finding("members", Level.NOTE if missing else Level.OK, message, fix if missing else ""),
         *(
             Finding("members", Level.NOTE, problem.message, problem.fix)
-            for problem in keys.reported.values()
+            for problem in client.reported.values()
         ),
     ]

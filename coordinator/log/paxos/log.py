@@ -1,4 +1,4 @@
-"""A decision log in three or five databases: an answer is given when a majority has it on disk."""
+"""Decision log in three or five databases. A write is acknowledged once a majority has it."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from syncpoint.coordinator.paxos.tables import make_tables
 
 CREATE_SECONDS = 10.0
 PREFIX = "log"
-"""Of all keys in the tables, which hold one log."""
+"""Prefix of all keys in the tables, which hold a single log."""
 
 
 class PaxosLog(SilentLog):
-    """A log in a schema of its own, the same in each database."""
+    """A decision log that is replicated by Paxos to the same schema in each database."""
 
     place: PaxosPlace
 
-    def __init__(self, place: PaxosPlace) -> None:
-        super().__init__(place, PREFIX)
+    def __init__(self, location: PaxosPlace) -> None:
+        super().__init__(location, PREFIX)
 
     def _connect(self) -> Paxos:
         return Paxos(self.place)
 
     async def create(self, role: str = "") -> None:
-        """Make the tables where they are missing, and let these databases be the members."""
+        """Create missing tables, and make the databases in the URL the voting members."""
         await make_tables(self.place, CREATE_SECONDS, role)
-        keys = self._connect()
-        await keys.open()
+        client = self._connect()
+        await client.open()
         try:
-            await keys.replace_members()
+            await client.replace_members()
         finally:
-            await keys.close()
+            await client.close()
 
     async def restored(self) -> None:
-        """Databases that no other can vouch for vote again, as they are."""
-        keys = Paxos(self.place, proposer=Trusting)
-        await keys.open()
-        await keys.close()
+        """Handle a restore: let databases that no other can verify vote again with their data."""
+        client = Paxos(self.place, proposer=Trusting)
+        await client.open()
+        await client.close()
         await super().restored()
 
     async def _make_room(self, store: Store) -> None:

@@ -1,6 +1,6 @@
-"""`syncpoint check` for a log in PostgreSQL: the server, its standbys, and what is in it.
+"""`syncpoint check` for a log in PostgreSQL: the server, its standbys, and the contents.
 
-Nothing is written, and no table is made.
+Nothing is written, and no table is created.
 """
 
 from __future__ import annotations
@@ -44,73 +44,79 @@ SELECT current_setting('fsync'), current_setting('full_page_writes'),
 """
 
 
-async def inspect(place: PostgreSQLPlace, layout: Layout, settings: Settings) -> LogCheck:
-    """What can be seen of the log without opening it as a log."""
+async def inspect(location: PostgreSQLPlace, layout: Layout, settings: Settings) -> LogCheck:
+    """Check the log without opening or creating it."""
     try:
-        session = await Session.open(place, _SECONDS)
+        session = await Session.open(location, _SECONDS)
         try:
-            state = await state_of(session, place, _SECONDS)
-            ((row,),) = await session.ask(_LOOK.format(schema=place.schema), _SECONDS)
-            is_there = await find_table(session, place, _SECONDS)
+            state = await state_of(session, location, _SECONDS)
+            ((row,),) = await session.ask(_LOOK.format(schema=location.schema), _SECONDS)
+            has_table = await find_table(session, location, _SECONDS)
         finally:
             session.close()
-        seen = msgspec.convert(row, _Seen)
-        log, inside = None, [_missing(place, seen)]
-        if is_there and seen.may_write:
-            log, inside = await _inside(place, layout, settings)
+        status = msgspec.convert(row, _Seen)
+        log, contents = None, [_missing(location, status)]
+        if has_table and status.may_write:
+            log, contents = await _inside(location, layout, settings)
     except (ConfigurationError, LogUnavailable) as error:
-        fix = "mend that, or name another place in the log's URL"
+        fix = "fix that, or use another location in the log's URL"
         return LogCheck(None, [must("place", one_line(error), fix)])
-    version = f"{place}: PostgreSQL {state.version // 10000}"
-    where = Finding("place", Level.OK, version)
-    findings = [where, *_durability(place, seen), *_room(seen), *inside]
+    version = f"{location}: PostgreSQL {state.version // 10000}"
+    server = Finding("place", Level.OK, version)
+    findings = [server, *_durability(location, status), *_room(status), *contents]
     return LogCheck(log, findings, state.home if log else None)
 
 
 async def _inside(
-    place: PostgreSQLPlace, layout: Layout, settings: Settings
+    location: PostgreSQLPlace, layout: Layout, settings: Settings
 ) -> tuple[LogId | None, list[Finding]]:
-    keys = PostgreSQL(place, lasting=False)  # must work while a standby is down
-    await keys.open()
+    client = PostgreSQL(location, lasting=False)  # must work while a standby is down
+    await client.open()
     try:
-        return await look_inside(keys, place, layout, settings, keys.state)
+        return await look_inside(client, location, layout, settings, client.state)
     finally:
-        await keys.close()
+        await client.close()
 
 
-def _missing(place: PostgreSQLPlace, seen: _Seen) -> Finding:
-    grants = "a role that may has to run `syncpoint log create`, or what it prints with --sql"
-    if seen.may_write is False:
-        return must("log", f"{place} has a decision log that this role may not use", grants)
-    if not seen.may_create:
-        message = f"{place} has no decision log yet, and this role may not make one"
+def _missing(location: PostgreSQLPlace, status: _Seen) -> Finding:
+    grants = (
+        "as a privileged role, run `syncpoint log create`, or the SQL that it prints with --sql"
+    )
+    if status.may_write is False:
+        return must("log", f"{location} has a decision log that this role may not use", grants)
+    if not status.may_create:
+        message = f"{location} has no decision log yet, and this role may not create one"
         return must("log", message, grants)
-    return Finding("log", Level.OK, f"{place} is empty: the first process that opens it makes it")
+    return Finding(
+        "log", Level.OK, f"{location} is empty: the first process that opens it creates the log"
+    )
 
 
-def _durability(place: PostgreSQLPlace, seen: _Seen) -> Iterator[Finding]:
-    off = [
+def _durability(location: PostgreSQLPlace, status: _Seen) -> Iterator[Finding]:
+    disabled = [
         name
-        for name, value in (("fsync", seen.fsync), ("full_page_writes", seen.full_page_writes))
+        for name, value in (("fsync", status.fsync), ("full_page_writes", status.full_page_writes))
         if value != "on"
     ]
-    if off:
-        message = f"{' and '.join(off)} is off: a power cut loses decisions that were answered"
-        yield must("durability", message, f"set {' and '.join(off)} to on, and restart the server")
-    if place.lossless and not seen.synchronous_standbys:
+    if disabled:
+        message = f"{' and '.join(disabled)} is off: a power failure loses acknowledged decisions"
+        yield must(
+            "durability", message, f"set {' and '.join(disabled)} to on, and restart the server"
+        )
+    if location.lossless and not status.synchronous_standbys:
         message = (
             f"the log's URL says failover={LOSSLESS}, and synchronous_standby_names is empty: a "
-            "promoted standby may lack decisions, and nobody would notice"
+            "promoted standby may lack decisions, and that would not be detected"
         )
         yield must("standbys", message, "name the standbys there, or take the option out")
-    elif seen.standbys and not seen.synchronous_standbys:
-        message = "its standbys follow later: a promotion loses the latest decisions"
+    elif status.standbys and not status.synchronous_standbys:
+        message = "its standbys are asynchronous: a promotion loses the latest decisions"
         fix = "name them in synchronous_standby_names"
         yield Finding("standbys", Level.NOTE, message, fix)
-    elif not off:
-        yield Finding("durability", Level.OK, "a decision is on disk before it is answered")
+    elif not disabled:
+        yield Finding("durability", Level.OK, "a decision is on disk before it is acknowledged")
 
 
-def _room(seen: _Seen) -> Iterator[Finding]:
-    if seen.size is not None:
-        yield Finding("space", Level.OK, f"its table takes {seen.size / _MEGABYTE:.1f} MB")
+def _room(status: _Seen) -> Iterator[Finding]:
+    if status.size is not None:
+        yield Finding("space", Level.OK, f"its table takes {status.size / _MEGABYTE:.1f} MB")

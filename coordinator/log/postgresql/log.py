@@ -1,5 +1,6 @@
-"""A decision log in PostgreSQL: an answer is given when the server has it on disk, and its
-synchronous standbys, if it has some.
+"""Decision log in PostgreSQL.
+
+A write is acknowledged once the server and its synchronous standbys, if any, have it on disk.
 """
 
 from __future__ import annotations
@@ -23,24 +24,24 @@ from syncpoint.coordinator.stores.base import Origin, StoreRolledBack
 from syncpoint.coordinator.stores.operations import Put
 
 PREFIX = "log"
-"""Of all keys in the table, which holds one log."""
+"""Prefix of all keys in the table, which holds a single log."""
 
 
 class PostgreSQLLog(SharedLog):
-    """A log in a schema of its own."""
+    """A decision log in a dedicated schema of a PostgreSQL database."""
 
     place: PostgreSQLPlace
 
-    def __init__(self, place: PostgreSQLPlace) -> None:
-        super().__init__(place, PREFIX)
+    def __init__(self, location: PostgreSQLPlace) -> None:
+        super().__init__(location, PREFIX)
         self._timeline = 0
         """The timeline that was last checked for signs of a restore."""
 
     async def open(self) -> LogIdentity:
         identity = await super().open()
-        keys = self._keys
-        assert isinstance(keys, PostgreSQL)
-        keys.continuity.on_restore = self._on_restore
+        client = self._keys
+        assert isinstance(client, PostgreSQL)
+        client.continuity.on_restore = self._on_restore
         try:
             await self._check_timeline()
         except StoreRolledBack as finding:
@@ -56,19 +57,19 @@ class PostgreSQLLog(SharedLog):
         cause = f"{self.place} was promoted, restored or went back to an older copy: {reason}"
         self._guard.notice(StoreRolledBack(cause, server))
 
-    async def _confirm_rollback(self, keys: PostgreSQL, before: Origin) -> Origin | None:
+    async def _confirm_rollback(self, client: PostgreSQL, before: Origin) -> Origin | None:
         # A pooler may have switched back to the server that has everything.
-        is_same = (keys.state.cluster, keys.state.timeline) == (before.cluster, before.surplus)
-        return keys.state if is_same else None
+        is_same = (client.state.cluster, client.state.timeline) == (before.cluster, before.surplus)
+        return client.state if is_same else None
 
     async def _verify_history(self) -> None:
         # The client checks every request for missing decisions.
         await self._check_timeline()
 
     async def _check_timeline(self) -> None:
-        store, keys = self._ready(), self._keys
-        assert isinstance(keys, PostgreSQL)
-        timeline = keys.state.timeline
+        store, client = self._ready(), self._keys
+        assert isinstance(client, PostgreSQL)
+        timeline = client.state.timeline
         if self.place.lossless and timeline != self._timeline:
             await accept_timeline(store, self.place, timeline)
             self._timeline = timeline
@@ -89,24 +90,24 @@ class PostgreSQLLog(SharedLog):
             self.place, lasting=False, continuity=continuity, find_restore=self._find_restore
         )
 
-    async def _look(self, keys: PostgreSQL) -> Origin:
-        return keys.state
+    async def _look(self, client: PostgreSQL) -> Origin:
+        return client.state
 
-    # A decision that another transaction of this database records itself.
+    # `ColocatedLog`: decisions that a participant's transaction in this database records itself.
 
     @property
     def home(self) -> Home | None:
-        keys = self._keys
-        return keys.continuity.home if isinstance(keys, PostgreSQL) else None
+        client = self._keys
+        return client.continuity.home if isinstance(client, PostgreSQL) else None
 
     def written(self, proposal: Proposal) -> Write:
-        store, keys = self._ready(), self._keys
-        assert isinstance(keys, PostgreSQL)
-        new = insertion(proposal, store.identity.id)
-        step = step_of(new, store.layout)
-        compares = (*store.guards(new.id), *step.compares)
-        puts = [each for each in step.then if isinstance(each, Put)]
-        return partial(keys.statements.write, compares, puts, alone=new.takes_keys)
+        store, client = self._ready(), self._keys
+        assert isinstance(client, PostgreSQL)
+        encoded = insertion(proposal, store.identity.id)
+        step = step_of(encoded, store.layout)
+        compares = (*store.guards(encoded.id), *step.compares)
+        puts = [operation for operation in step.then if isinstance(operation, Put)]
+        return partial(client.statements.write, compares, puts, alone=encoded.takes_keys)
 
     async def refusal(self, proposal: Proposal) -> Answer | None:
         store = self._ready()

@@ -47,7 +47,7 @@ _HAS_STREAMED = "SELECT pg_last_wal_receive_lsn() IS NOT NULL"
 _HISTORY = "SELECT pg_read_file('pg_wal/{:08X}.history', 0, 1000000, true)"
 
 
-async def accept_timeline(store: Store, place: PostgreSQLPlace, timeline: int) -> None:
+async def accept_timeline(store: Store, location: PostgreSQLPlace, timeline: int) -> None:
     """Store the server's timeline, with a promotion incident if it is new.
 
     Raises:
@@ -60,16 +60,17 @@ async def accept_timeline(store: Store, place: PostgreSQLPlace, timeline: int) -
     (label,) = await store.read_ones(store.layout.identity)
     if known == timeline or label is None:
         return
-    former = max(known, read_label(label, place).surplus)
+    previous = max(known, read_label(label, location).surplus)
     promotion = None
-    if former < timeline:
-        change = f"from timeline {former} to {timeline}"
-        with closing(await Session.open(place, ANSWER_SECONDS)) as session:
-            evidence = await find_restore(session, place, store.layout, timeline, ANSWER_SECONDS)
+    if previous < timeline:
+        change = f"from timeline {previous} to {timeline}"
+        with closing(await Session.open(location, ANSWER_SECONDS)) as session:
+            evidence = await find_restore(session, location, store.layout, timeline, ANSWER_SECONDS)
         if evidence:
-            raise StoreRolledBack(f"{place} was restored from a backup, {change} ({evidence})")
+            raise StoreRolledBack(f"{location} was restored from a backup, {change} ({evidence})")
         evidence = (
-            f"{place} was promoted {change}. With failover=lossless no decision is taken as lost. "
+            f"{location} was promoted {change}. With failover=lossless no decision is "
+            "taken as lost. "
             "If it was not a synchronous standby, end all processes and run `syncpoint log "
             "restored`"
         )
@@ -88,16 +89,16 @@ async def accept_timeline(store: Store, place: PostgreSQLPlace, timeline: int) -
 
 
 async def find_restore(
-    session: Session, place: PostgreSQLPlace, layout: Layout, timeline: int, seconds: float
+    session: Session, location: PostgreSQLPlace, layout: Layout, timeline: int, seconds: float
 ) -> str:
     """Return evidence of a restore since the timeline stored in the log, or an empty string."""
     key = layout.pasts.key(timeline_key(DECISION_LOG).encode())
     keys = touched(Conditional(then=(Get(key), Get(layout.identity))))
-    (rows,) = await session.ask(look(f"{place.schema}.log", keys), seconds)
+    (rows,) = await session.ask(look(f"{location.schema}.log", keys), seconds)
     pairs = snapshot_of(keys, rows).pairs
     stored, label = pairs.get(key), pairs.get(layout.identity)
     known = decode_timeline(stored.value.decode(errors="replace") if stored else None).number
-    if label is None or (former := max(known, read_label(label, place).surplus)) >= timeline:
+    if label is None or (previous := max(known, read_label(label, location).surplus)) >= timeline:
         return ""
     ((row,),) = await session.ask(_RECOVERY, seconds)
     target, has_restore_command, may_check_streaming, may_read_history = row
@@ -105,7 +106,7 @@ async def find_restore(
         return str(target)
     if may_read_history:
         (((history,),),) = await session.ask(_HISTORY.format(timeline), seconds)
-        if reason := find_recovery_target(history or "", former):
+        if reason := find_recovery_target(history or "", previous):
             return f"recovery stopped: {reason}"
     # A restart erases the sign of streaming. Earlier releases did not store the timeline, so their
     # promotions may be many restarts ago.

@@ -1,1 +1,1 @@
-"""A decision log over any store that machines share: `log` is written once, for all of them."""
+"""Decision log over a key-value store: the common implementation of all network backends."""

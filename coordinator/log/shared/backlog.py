@@ -1,4 +1,4 @@
-"""Read-ahead for purging, in stores that list a whole folder to find its first keys."""
+"""Read-ahead for purging, in stores that list a whole directory to find its first keys."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class Backlog:
         if 0 < limit <= len(self._keys) and self._keys[limit - 1] < before:
             return [self._keys.popleft() for _ in range(limit)]
         size = max(limit, READ_AHEAD) if limit and self._store.limits.emulates_ranges else limit
-        (found,) = await self._store.read(Get(self._index.start, before, size, keys_only=True))
-        keys = [pair.key for pair in found.pairs]
+        (page,) = await self._store.read(Get(self._index.start, before, size, keys_only=True))
+        keys = [pair.key for pair in page.pairs]
         # A short backlog is cheap to list again.
         self._keys = deque(keys[limit:] if len(keys) > READ_AHEAD // 4 else ())
         return keys[: limit or None]

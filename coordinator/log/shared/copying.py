@@ -1,8 +1,8 @@
-"""Filling a shared log with what another one has kept, and reading one for that.
+"""Export and import of a key-value log, for `syncpoint log copy`.
 
-The copy has the identity of the original, so that branches in doubt are found again. Its key `log`
-is written last: a copy that was cut short is no log, and can be made again. An original is fenced
-first: whoever has it open writes nothing more.
+The copy keeps the identity of the original, so that recovery still recognizes in-doubt branches.
+Its key `log` is written last, so an interrupted copy is not a valid log and can be repeated. The
+original is fenced first, so processes that have it open can no longer write.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from syncpoint.coordinator.stores.operations import (
 )
 
 Progress = Callable[[int], None]
-"""Told how many keys are copied."""
+"""Callback that receives the number of keys copied so far."""
 Keys = AsyncIterator[tuple[bytes, bytes]] | Iterable[tuple[bytes, bytes]]
 
 
 class Filling:
-    """A new log in an open store."""
+    """Writer of a new log into a key-value store."""
 
-    def __init__(self, keys: KeyStore, place: object, layout: Layout, origin: Origin) -> None:
-        self._keys = keys
-        self._place = place
+    def __init__(self, client: KeyStore, location: object, layout: Layout, origin: Origin) -> None:
+        self._keys = client
+        self._place = location
         self._layout = layout
         self._origin = origin
         self._marker = layout.everything.start + b"copying"
@@ -49,16 +49,16 @@ class Filling:
         self.count = 0
 
     async def begin(self, log: LogId) -> None:
-        """Take the place, if it is empty or a copy of the same log was cut short there."""
+        """Reserve the location, which must be empty or hold an interrupted copy of the same log."""
         everything = self._layout.everything
         is_empty = Compare(everything.start, Target.CREATED, Relation.EQUAL, 0, everything.end)
         mark = Put(self._marker, log.encode())
-        ours = Compare(self._marker, Target.VALUE, Relation.EQUAL, log.encode())
-        again = Conditional((ours, is_absent(self._layout.identity)), (mark,))
+        is_same_log = Compare(self._marker, Target.VALUE, Relation.EQUAL, log.encode())
+        resume = Conditional((is_same_log, is_absent(self._layout.identity)), (mark,))
         first = await self._keys.perform(Conditional((is_empty,), (mark,)))
-        if not first.succeeded and not (await self._keys.perform(again)).succeeded:
+        if not first.succeeded and not (await self._keys.perform(resume)).succeeded:
             raise ConfigurationError(
-                f"{self._place} holds a log, or keys of something else: name an empty place"
+                f"{self._place} holds a log, or unrelated keys: use an empty location"
             )
 
     async def add(self, key: bytes, value: bytes) -> None:
@@ -69,13 +69,13 @@ class Filling:
             await self._write()
 
     async def _write(self) -> None:
-        part, self._part, self._bytes = self._part, [], 0
-        if part:
-            await self._keys.perform(Conditional(then=tuple(part)), adds=True)
-            self.count += len(part)
+        batch, self._part, self._bytes = self._part, [], 0
+        if batch:
+            await self._keys.perform(Conditional(then=tuple(batch)), adds=True)
+            self.count += len(batch)
 
     async def end(self, identity: LogIdentity, horizon: bytes) -> None:
-        """Make it a log."""
+        """Write the horizon and the identity, which makes the copy a valid log."""
         await self._write()
         new = Label("decision log", FORMAT, identity.id)
         label = labelled(new, self._origin, identity.created_ms)
@@ -88,55 +88,55 @@ class Filling:
 
 
 class Original:
-    """A log in an open store that is copied elsewhere."""
+    """Reader of a key-value log that is being copied elsewhere."""
 
-    def __init__(self, keys: KeyStore, place: object, layout: Layout) -> None:
-        self._keys = keys
-        self._place = place
+    def __init__(self, client: KeyStore, location: object, layout: Layout) -> None:
+        self._keys = client
+        self._place = location
         self._layout = layout
         self._found: Pair | None = None
 
     async def fence(self) -> tuple[LogIdentity, bytes]:
-        """From now on nobody writes it; returns its identity and horizon. Repeatable."""
-        found = (await self._keys.get(Get(self._layout.identity))).pairs
-        if not found:
+        """Block all further writes, and return the log's identity and horizon. Idempotent."""
+        pairs = (await self._keys.get(Get(self._layout.identity))).pairs
+        if not pairs:
             raise ConfigurationError(f"there is no log at {self._place}: name the one to copy")
-        self._found = found[0]
-        label = msgspec.json.decode(found[0].value, type=Label)
+        self._found = pairs[0]
+        label = msgspec.json.decode(pairs[0].value, type=Label)
         if label.format != MOVED:
-            label = read_label(found[0], self._place)
-            await self._mark(found[0], msgspec.structs.replace(label, format=MOVED))
+            label = read_label(pairs[0], self._place)
+            await self._mark(pairs[0], msgspec.structs.replace(label, format=MOVED))
         horizon = (await self._keys.get(Get(self._layout.horizon))).pairs[0].value
         return LogIdentity(LogId(label.id), label.created_ms), horizon
 
     async def release(self) -> None:
-        """It could not be copied, and goes on."""
+        """Remove the fence after a failed copy."""
         (marked,) = (await self._keys.get(Get(self._layout.identity))).pairs
         label = msgspec.json.decode(marked.value, type=Label)
         await self._mark(marked, msgspec.structs.replace(label, format=FORMAT))
 
-    async def _mark(self, found: Pair, label: Label) -> None:
+    async def _mark(self, pair: Pair, label: Label) -> None:
         step = Conditional(
-            (is_unchanged(found.key, found),), (Put(found.key, msgspec.json.encode(label)),)
+            (is_unchanged(pair.key, pair),), (Put(pair.key, msgspec.json.encode(label)),)
         )
         if not (await self._keys.perform(step)).succeeded:
-            raise ConfigurationError(f"{self._place} was changed meanwhile: try again")
+            raise ConfigurationError(f"{self._place} was modified concurrently: try again")
 
     async def keys_for(self, layout: Layout) -> AsyncIterator[tuple[bytes, bytes]]:
-        """Everything but its identity, its horizon and what only living processes write."""
-        for kept, there in zip(self._layout.kept, layout.kept, strict=True):
-            start = kept.start
+        """Yield all keys, mapped to `layout`, except the identity, horizon and transient keys."""
+        for source_range, target_range in zip(self._layout.kept, layout.kept, strict=True):
+            start = source_range.start
             while True:
-                found = await self._keys.get(Get(start, kept.end, PAGE // 10))
-                for pair in found.pairs:
-                    yield there.key(kept.name(pair.key)), pair.value
-                if not found.more:
+                page = await self._keys.get(Get(start, source_range.end, PAGE // 10))
+                for pair in page.pairs:
+                    yield target_range.key(source_range.name(pair.key)), pair.value
+                if not page.more:
                     break
-                start = found.pairs[-1].key + b"\0"
+                start = page.pairs[-1].key + b"\0"
 
 
 class NewLog(Protocol):
-    """A new log, as `Filling` makes one."""
+    """Interface for writing a new log from keys and values; see `KeyValueImporter`."""
 
     count: int
 
@@ -148,24 +148,24 @@ class NewLog(Protocol):
 
 
 async def fill(
-    filling: NewLog,
+    importer: NewLog,
     start: tuple[LogIdentity, bytes],
     keys: Keys,
     progress: Progress,
 ) -> int:
-    """Copy all keys; returns how many."""
+    """Copy all keys into a new log, and return how many were copied."""
     identity, horizon = start
-    await filling.begin(identity.id)
-    told = time.monotonic()
+    await importer.begin(identity.id)
+    reported_at = time.monotonic()
     async for key, value in keys if isinstance(keys, AsyncIterator) else _one_by_one(keys):
-        await filling.add(key, value)
-        if time.monotonic() - told > 0.2:
-            told = time.monotonic()
-            progress(filling.count)
-    await filling.end(identity, horizon)
-    return filling.count
+        await importer.add(key, value)
+        if time.monotonic() - reported_at > 0.2:
+            reported_at = time.monotonic()
+            progress(importer.count)
+    await importer.end(identity, horizon)
+    return importer.count
 
 
 async def _one_by_one(keys: Iterable[tuple[bytes, bytes]]) -> AsyncIterator[tuple[bytes, bytes]]:
-    for each in keys:
-        yield each
+    for pair in keys:
+        yield pair

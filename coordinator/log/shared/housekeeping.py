@@ -1,4 +1,4 @@
-"""The horizon, and forgetting what lies below it."""
+"""Raising the horizon, and purging the data below it."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from syncpoint.coordinator.stores.operations import Compare, Conditional, Put, R
 
 
 async def raise_horizon(store: Store, to: TransactionId) -> TransactionId:
-    """Raise the horizon unless it is higher already; returns what stands.
+    """Raise the horizon unless it is already higher, and return its value.
 
-    In a full log it stays where it is, so that what is below can be forgotten all the same.
+    In a full log the horizon stays unchanged and no error is raised, so that purging can continue.
     """
     key, value = store.layout.horizon, key_of(to)
     is_lower = Compare(key, Target.VALUE, Relation.LESS, value)
@@ -27,14 +27,14 @@ async def raise_horizon(store: Store, to: TransactionId) -> TransactionId:
 
 
 async def read_horizon(store: Store) -> TransactionId:
-    """Where it is now."""
+    """Return the current horizon."""
     (pair,) = await store.read_ones(store.layout.horizon)
     return horizon_of(pair)
 
 
 async def forget(store: Store, limit: int, claims_before_ms: int) -> int:
-    """Delete the oldest finished records, and keys whose retention has passed; see the port."""
+    """Purge finished records and expired keys, as `LogMaintenance.forget` specifies."""
     horizon = key_of(await read_horizon(store))
-    forgotten = await records.forget(store, horizon, limit)
+    purged = await records.forget(store, horizon, limit)
     await claims.forget(store, min(horizon, pack_transaction(id_floor(claims_before_ms))), limit)
-    return forgotten
+    return purged

@@ -1,4 +1,4 @@
-"""The number of kept saga ids, maintained without counting all of them.
+"""The number of saga tombstones, maintained without counting all of them.
 
 The key `id-count` divides the index `gone/` into consecutive segments, each with its last key and
 its size. Ids are added at the end of the index and deleted from its beginning, so only the new ids

@@ -1,4 +1,4 @@
-"""`syncpoint check` for any shared log: what is in it. No key is written."""
+"""`syncpoint check` for the contents of any key-value log. No key is written."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ _NAMED_MOST = 10
 
 
 async def look_inside(
-    keys: KeyStore, place: object, layout: Layout, settings: Settings, origin: Origin
+    client: KeyStore, location: object, layout: Layout, settings: Settings, origin: Origin
 ) -> tuple[LogId | None, list[Finding]]:
-    wanted = (
+    """Return the log's id, or None if there is no log, and the findings about its contents."""
+    gets = (
         Get(layout.identity),
         Get(layout.horizon),
         Get(*layout.left, limit=1, keys_only=True),
@@ -31,19 +32,21 @@ async def look_inside(
         Get(*layout.pasts),
         Get(*layout.everything, limit=1, keys_only=True),
     )
-    answers = (await keys.perform(Conditional(then=wanted))).answers
-    label, horizon, left, stored, pasts, anything = (e for e in answers if isinstance(e, Found))
+    answers = (await client.perform(Conditional(then=gets))).answers
+    label, horizon, pending, stored, metadata_page, anything = (
+        e for e in answers if isinstance(e, Found)
+    )
     if not label.pairs:
         if anything.pairs:
             example = anything.pairs[0].key.decode(errors="replace")
-            message = f"{place} holds keys of something else, such as {example}"
-            return None, [must("log", message, "name another place in the log's URL")]
-        message = f"{place} is empty: the first process that opens it makes the log"
+            message = f"{location} holds keys of something else, such as {example}"
+            return None, [must("log", message, "use another location in the log's URL")]
+        message = f"{location} is empty: the first process that opens it creates the log"
         return None, [Finding("log", Level.OK, message)]
-    known = read_label(label.pairs[0], place)
-    told = Finding("log", Level.OK, f"decision log {known.id}, format {known.format}")
+    known = read_label(label.pairs[0], location)
+    summary = Finding("log", Level.OK, f"decision log {known.id}, format {known.format}")
     if not known.is_of(origin):
-        told = Finding(
+        summary = Finding(
             "log",
             Level.NOTE,
             f"decision log {known.id} was restored from a backup: it lacks every decision made "
@@ -53,43 +56,45 @@ async def look_inside(
     incidents = [decoded(pair, Incident) for pair in stored.pairs if is_readable(pair, Incident)]
     metadata = {
         layout.pasts.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
-        for pair in pasts.pairs
+        for pair in metadata_page.pairs
     }
     incidents += pending_promotions(metadata)
-    # Whatever else is kept there follows all ids.
-    ids = [layout.left.name(pair.key) for pair in left.pairs]
+    # Foreign keys sort after all ids.
+    ids = [layout.left.name(pair.key) for pair in pending.pairs]
     oldest = unpack_transaction(ids[0]) if ids and is_id(ids[0]) else None
     return LogId(known.id), [
-        told,
-        *await _not_ours(keys, layout),
+        summary,
+        *await _not_ours(client, layout),
         *of_clock(horizon_of(horizon.pairs[0] if horizon.pairs else None)),
-        *of_unfinished(left.count, oldest, incidents, settings),
+        *of_unfinished(pending.count, oldest, incidents, settings),
     ]
 
 
-async def _not_ours(keys: KeyStore, layout: Layout) -> list[Finding]:
-    """Keys that the log passes over, since they or their values are none of its own."""
-    # Ids do not lie ahead of the present, and whatever people type does.
+async def _not_ours(client: KeyStore, layout: Layout) -> list[Finding]:
+    """Report keys that the log skips because their names or values are invalid."""
+    # No id is in the future, whereas keys typed by hand sort after the present.
     present = pack_transaction(id_floor(time.time_ns() // 1_000_000))
     by_id = layout.records, layout.left, layout.runs, layout.going
     by_kind: dict[Range, Kind] = {
         layout.resources: Resource, layout.incidents: Incident, layout.words: Word
     }  # fmt: skip
-    ahead = (Get(kept.key(present), kept.end, PAGE, keys_only=True) for kept in by_id)
-    step = Conditional(then=(*ahead, *(Get(*kept) for kept in by_kind)))
-    done = await keys.perform(step)
-    found = [each.pairs for each in done.answers if isinstance(each, Found)]
-    wrong = [
+    ahead = (
+        Get(key_range.key(present), key_range.end, PAGE, keys_only=True) for key_range in by_id
+    )
+    step = Conditional(then=(*ahead, *(Get(*key_range) for key_range in by_kind)))
+    outcome = await client.perform(step)
+    pages = [result.pairs for result in outcome.answers if isinstance(result, Found)]
+    invalid = [
         pair.key
-        for kept, pairs in zip(by_id, found, strict=False)
+        for key_range, pairs in zip(by_id, pages, strict=False)
         for pair in pairs
-        if not is_id(kept.name(pair.key))
+        if not is_id(key_range.name(pair.key))
     ]
-    for kind, pairs in zip(by_kind.values(), found[len(by_id) :], strict=True):
-        wrong += [pair.key for pair in pairs if not is_readable(pair, kind)]
-    if not wrong:
+    for kind, pairs in zip(by_kind.values(), pages[len(by_id) :], strict=True):
+        invalid += [pair.key for pair in pairs if not is_readable(pair, kind)]
+    if not invalid:
         return []
-    names = ", ".join(key.decode(errors="replace") for key in wrong[:_NAMED_MOST])
-    message = f"{len(wrong)} keys are damaged, or not the log's: {names}"
+    names = ", ".join(key.decode(errors="replace") for key in invalid[:_NAMED_MOST])
+    message = f"{len(invalid)} keys are damaged, or not the log's: {names}"
     fix = "delete them, and let no other program write there"
     return [must("other keys", message, fix)]

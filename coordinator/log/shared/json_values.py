@@ -1,7 +1,7 @@
-"""What a shared log keeps as JSON: participants, incidents, and what somebody said about them.
+"""Log data that is stored as JSON: participants, incidents and operator decisions.
 
-It is rare, and people can read it in the store: each stands under the name, the gid or the id that
-it is about.
+These values are rarely written, and operators can read them directly in the store. Each key ends
+with the name, gid or id of its subject.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ _T = TypeVar("_T", bound=Resource | Incident | Word)
 async def register(
     store: Store, log: Housekeeping, name: str, identity: str, now_ms: int
 ) -> Resource:
-    """Make the horizon wait for a resource; keeps what is known of it."""
+    """Register a resource so that the horizon waits for it. Existing state is kept."""
     key = _key(store.layout.resources, name)
     while True:
         pair, horizon = await store.read_ones(key, store.layout.horizon)
         known = None if pair is None else decoded(pair, Resource)
         if known is not None and known.identity == identity:
             return known
-        # A commit that names it may be recorded after this look, as it may after the change: who
-        # still has the name for the former resource can be stopped by nobody but its operator.
+        # A commit that refers to it may be recorded after this check, or after the change. Only an
+        # operator can stop a process that still uses the name for the old resource.
         if known is not None and await _is_named(log, name):
             raise another_identity(name, known.identity, identity)
         created = Resource(name, identity, clear=horizon_of(horizon), swept_ms=now_ms)
@@ -66,7 +66,7 @@ async def register(
 
 
 async def _is_named(log: Housekeeping, participant: str) -> bool:
-    """Whether an unfinished record names it; one that cannot be read may name anybody."""
+    """Return whether an unfinished record refers to the participant. An undecodable one may."""
     async for record in every_record(log):
         if isinstance(record, Unreadable):
             return True
@@ -76,7 +76,7 @@ async def _is_named(log: Housekeeping, participant: str) -> bool:
 
 
 async def swept(store: Store, name: str, clear: TransactionId, swept_ms: int) -> None:
-    """Publish what a sweep saw, unless that of a later one is known."""
+    """Store a sweep's low watermark, unless a later sweep has stored one."""
     key = _key(store.layout.resources, name)
     while True:
         (pair,) = await store.read_ones(key)
@@ -85,57 +85,57 @@ async def swept(store: Store, name: str, clear: TransactionId, swept_ms: int) ->
         known = _read(store, pair, Resource)
         if known is None or swept_ms < known.swept_ms:
             return
-        seen = msgspec.structs.replace(known, clear=clear, swept_ms=swept_ms)
+        updated = msgspec.structs.replace(known, clear=clear, swept_ms=swept_ms)
         try:
-            if await _replace(store, key, pair, seen):
+            if await _replace(store, key, pair, updated):
                 return
         except LogFull:
-            return  # it holds the horizon back, and what is below can be forgotten all the same
+            return  # the horizon is held back, but records below it can still be purged
 
 
 async def resources(store: Store) -> Sequence[Resource]:
-    """All of them, in the order of their registration."""
+    """Return all resources in registration order."""
     return await _all(store, store.layout.resources, Resource)
 
 
-async def remember(store: Store, name: str, past: str) -> None:
-    """What a participant knows of its resource's past."""
-    step = Conditional(then=(Put(_key(store.layout.pasts, name), past.encode()),))
-    with suppress(LogFull):  # later will do
+async def remember(store: Store, name: str, value: str) -> None:
+    """Store a participant's metadata."""
+    step = Conditional(then=(Put(_key(store.layout.pasts, name), value.encode()),))
+    with suppress(LogFull):  # it can be stored later
         await store.write(step)
 
 
 async def remembered(store: Store) -> dict[str, str]:
-    """By the names of participants."""
-    kept = store.layout.pasts
-    (found,) = await store.read(Get(*kept))
+    """Return all participant metadata by name."""
+    key_range = store.layout.pasts
+    (page,) = await store.read(Get(*key_range))
     return {
-        kept.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
-        for pair in found.pairs
+        key_range.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
+        for pair in page.pairs
     }
 
 
-async def exchange(store: Store, name: str, past: str, expected: str | None) -> str:
-    """What is kept afterwards: `past` if `expected` was, also where that was done just before."""
+async def exchange(store: Store, name: str, value: str, expected: str | None) -> str:
+    """Replace a metadata value if it equals `expected`, and return the value after the call."""
     key = _key(store.layout.pasts, name)
     is_expected = (
         is_absent(key)
         if expected is None
         else Compare(key, Target.VALUE, Relation.EQUAL, expected.encode())
     )
-    step = Conditional((is_expected,), (Put(key, past.encode()),), (Get(key),))
-    (done,) = await store.write(step)
-    (standing,) = done.answers
-    if not isinstance(standing, Found):
-        return past
-    return standing.pairs[0].value.decode(errors="replace") if standing.pairs else ""
+    step = Conditional((is_expected,), (Put(key, value.encode()),), (Get(key),))
+    (outcome,) = await store.write(step)
+    (current,) = outcome.answers
+    if not isinstance(current, Found):
+        return value
+    return current.pairs[0].value.decode(errors="replace") if current.pairs else ""
 
 
 # Incidents.
 
 
 async def report(store: Store, incident: Incident) -> None:
-    """Keep an incident; the first report of a gid stands, if it can be read."""
+    """Store an incident. The first report for a gid wins, unless it is undecodable."""
     key = _key(store.layout.incidents, incident.gid)
     while True:
         (pair,) = await store.read_ones(key)
@@ -145,13 +145,13 @@ async def report(store: Store, incident: Incident) -> None:
 
 
 async def incidents(store: Store) -> Sequence[Incident]:
-    """All that nobody has acknowledged, oldest first."""
-    found = await _all(store, store.layout.incidents, Incident)
-    return sorted(found, key=lambda each: each.noticed_ms)
+    """Return all unacknowledged incidents, oldest first."""
+    stored = await _all(store, store.layout.incidents, Incident)
+    return sorted(stored, key=lambda incident: incident.noticed_ms)
 
 
 async def acknowledge(store: Store, gid: str) -> bool:
-    """Mark its branch ended, if named, then drop the incident: a crash between leaves it."""
+    """Mark the incident's branch complete, then delete the incident, so that a crash keeps it."""
     key = _key(store.layout.incidents, gid)
     (pair,) = await store.read_ones(key)
     if pair is None:
@@ -159,65 +159,65 @@ async def acknowledge(store: Store, gid: str) -> bool:
     xid = Xid.parse(gid)
     if xid is not None:
         await records.finish(store, [Mark(xid.transaction, xid.branch)])
-    # After a lost answer the key is gone, and it was dropped all the same.
+    # Ignore the result: a retry after a lost response finds the key already deleted.
     await store.write(Conditional(then=(Delete(key),)), adds=False)
     return True
 
 
-# Words.
+# Operator decisions.
 
 
 async def give_word(store: Store, word: Word) -> Word:
-    """Record a person's word unless one stands for its subject; returns the one that stands."""
+    """Record an operator decision unless its subject has one, and return the stored one."""
     key = _key(store.layout.words, word.subject)
     step = Conditional((is_absent(key),), (Put(key, _encoded(word)),), (Get(key),))
-    (done,) = await store.write(step)
-    (standing,) = done.answers
-    return decoded(standing.pairs[0], Word) if isinstance(standing, Found) else word
+    (outcome,) = await store.write(step)
+    (current,) = outcome.answers
+    return decoded(current.pairs[0], Word) if isinstance(current, Found) else word
 
 
 async def words(store: Store) -> Sequence[Word]:
-    """All words ever given, oldest first."""
-    found = await _all(store, store.layout.words, Word)
-    return sorted(found, key=lambda each: each.given_ms)
+    """Return all operator decisions, oldest first."""
+    stored = await _all(store, store.layout.words, Word)
+    return sorted(stored, key=lambda decision: decision.given_ms)
 
 
-# JSON beneath a range of keys.
+# JSON helpers.
 
 
-async def _all(store: Store, kept: Range, kind: type[_T]) -> tuple[_T, ...]:
-    """In the order of their creation, without what cannot be read."""
-    (found,) = await store.read(Get(*kept))
-    ordered = sorted(found.pairs, key=lambda each: each.created)
-    read = (_read(store, pair, kind) for pair in ordered)
-    return tuple(each for each in read if each is not None)
+async def _all(store: Store, key_range: Range, kind: type[_T]) -> tuple[_T, ...]:
+    """Return the decodable values in a key range, in creation order."""
+    (page,) = await store.read(Get(*key_range))
+    ordered = sorted(page.pairs, key=lambda pair: pair.created)
+    values = (_read(store, pair, kind) for pair in ordered)
+    return tuple(value for value in values if value is not None)
 
 
 async def _replace(
-    store: Store, key: bytes, former: Pair | None, value: Resource | Incident
+    store: Store, key: bytes, previous: Pair | None, value: Resource | Incident
 ) -> bool:
-    """False if somebody else has written it meanwhile."""
-    step = Conditional((is_unchanged(key, former),), (Put(key, _encoded(value)),))
-    (done,) = await store.write(step)
-    return done.succeeded
+    """Write a value. Return False if the key has changed since it was read."""
+    step = Conditional((is_unchanged(key, previous),), (Put(key, _encoded(value)),))
+    (outcome,) = await store.write(step)
+    return outcome.succeeded
 
 
-def _key(kept: Range, name: str) -> bytes:
+def _key(key_range: Range, name: str) -> bytes:
     try:
-        return kept.key(name.encode())
+        return key_range.key(name.encode())
     except ValueError as error:
-        raise ProtocolError(f"the log cannot keep the name {name!r}: {error}") from error
+        raise ProtocolError(f"the log cannot store the name {name!r}: {error}") from error
 
 
 def _encoded(value: _T) -> bytes:
     try:
         return msgspec.json.encode(value)
     except ValueError as error:
-        raise ProtocolError(f"the log cannot keep {value!r}: {error}") from error
+        raise ProtocolError(f"the log cannot store {value!r}: {error}") from error
 
 
 def _read(store: Store, pair: Pair, kind: type[_T]) -> _T | None:
-    """None for what cannot be read: that is told, and stops nothing else."""
+    """Decode a value, or log a warning and return None if it is invalid."""
     try:
         return decoded(pair, kind)
     except ConfigurationError as error:
@@ -226,7 +226,7 @@ def _read(store: Store, pair: Pair, kind: type[_T]) -> _T | None:
 
 
 def is_readable(pair: Pair, kind: Kind) -> bool:
-    """Whether it holds what it should."""
+    """Return whether the value can be decoded as `kind`."""
     with suppress(ConfigurationError):
         decoded(pair, kind)
         return True
@@ -234,11 +234,11 @@ def is_readable(pair: Pair, kind: Kind) -> bool:
 
 
 def decoded(pair: Pair, kind: type[_T]) -> _T:
-    """Raises `ConfigurationError` that names the key, and the fix."""
+    """Decode a value. Raises `ConfigurationError` that names the key and the fix."""
     try:
         return msgspec.json.decode(pair.value, type=kind)
     except msgspec.MsgspecError as error:
         raise ConfigurationError(
-            f"the log's key {pair.key.decode(errors='replace')} is damaged, or no "
-            f"{kind.__name__} of ours ({one_line(error)}): mend it in the store, or delete it"
+            f"the log's key {pair.key.decode(errors='replace')} is damaged, or not a valid "
+            f"{kind.__name__} ({one_line(error)}): fix it in the store, or delete it"
         ) from error

@@ -1,12 +1,12 @@
-"""Where a log keeps what beneath its prefix, and how a record is spread over two keys.
+"""Key layout of a log below its prefix, and the split of a record into two keys.
 
-`record/ID` holds a decision, whose bytes are never written a second time. `left/ID` stands beside
-it for as long as something is left to do, and holds the named branches that have not ended, eight
-bytes each: a mark of an ended branch changes or deletes this small key alone. ID are the sixteen
-bytes of a transaction's id, so that the order of keys is the order of ids.
+`record/ID` holds a decision, whose bytes never change. The *pending key* `left/ID` exists while the
+record is unfinished and lists its incomplete branches, eight bytes each, so a completion mark
+changes or deletes only this small key. ID is the packed 16-byte transaction id, so keys sort in id
+order.
 
-A record begins with one byte that tells what a last resource has answered. While it has not, so
-does what is left, which therefore is never taken for what another one has.
+The first byte of a record is the outcome of its last resource. While that is unresolved, the
+pending value starts with the same byte, so it never equals the pending value of a resolved record.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OPEN = _STATES[AWAITED]
 
 
 class Range(NamedTuple):
-    """All keys that begin with `start`; `end` is the first one behind them."""
+    """All keys with the prefix `start`. `end` is the exclusive upper bound."""
 
     start: bytes
     end: bytes
@@ -40,12 +40,12 @@ class Range(NamedTuple):
 
 
 def below(start: bytes) -> Range:
-    """The keys below a path that ends with a slash, whose successor is the digit zero."""
+    """Return the range of a prefix that ends with "/", whose successor byte is "0"."""
     return Range(start, start[:-1] + b"0")
 
 
 class Layout:
-    """The keys of the log under one prefix."""
+    """The keys and key ranges of the log under one prefix."""
 
     def __init__(self, name: str) -> None:
         prefix = name.encode()
@@ -79,16 +79,16 @@ class Layout:
             self.ending, self.awaiting, self.forgotten, self.forgotten_by_age, self.resources,
             self.pasts, self.incidents, self.words,
         )  # fmt: skip
-        """All that a copy of the log has too."""
+        """The ranges that `syncpoint log copy` copies."""
 
 
 def is_id(name: bytes) -> bool:
-    """Whether a key can be a transaction's or a run's, a UUIDv7; else somebody else wrote it."""
+    """Return whether `name` is a packed UUIDv7. Otherwise another program wrote the key."""
     return len(name) == TRANSACTION_BYTES and name[6] >> 4 == 7 and name[8] >> 6 == 2
 
 
 def not_ours(key: bytes) -> str:
-    """What is said of a key that stands where ids are expected, and is none."""
+    """Return the message for a key that should contain an id but does not."""
     return (
         f"the key {key.decode(errors='replace')} does not belong to the log: delete it, and let no "
         "other program write there"
@@ -96,35 +96,37 @@ def not_ours(key: bytes) -> str:
 
 
 def claim_name(claim: Claim) -> bytes:
-    """The part of a key that names a claim, in the order of claims.
+    """Return the order-preserving key suffix of a claim.
 
-    Raises `ValueError` for one that cannot be kept.
+    Raises `ValueError` if the claim cannot be stored.
     """
     if "\0" in claim.space:
-        raise ValueError("a zero byte ends the space")
+        raise ValueError("the key space contains a zero byte")
     return f"{claim.space}\0{claim.key}".encode()
 
 
 def is_absent(key: bytes) -> Compare:
+    """Build the condition that the key does not exist."""
     return Compare(key, Target.CREATED, Relation.EQUAL, 0)
 
 
 def stands(key: bytes) -> Compare:
+    """Build the condition that the key exists."""
     return Compare(key, Target.CREATED, Relation.GREATER, 0)
 
 
-def is_unchanged(key: bytes, seen: Pair | None) -> Compare:
-    """Nothing was written there since it was read, or found absent."""
-    return Compare(key, Target.MODIFIED, Relation.EQUAL, 0 if seen is None else seen.modified)
+def is_unchanged(key: bytes, pair: Pair | None) -> Compare:
+    """Build the condition that the key is unchanged since it was read as `pair` (None: absent)."""
+    return Compare(key, Target.MODIFIED, Relation.EQUAL, 0 if pair is None else pair.modified)
 
 
 def is_at_most(key: bytes, value: bytes) -> Compare:
-    """Of values in the order of bytes: what follows a value first is itself with a zero byte."""
+    """Build the condition that the key's value is at most `value`, in byte order."""
     return Compare(key, Target.VALUE, Relation.LESS, value + b"\0")
 
 
 def begins_with(key: bytes, transaction: bytes) -> tuple[Compare, Compare]:
-    """The value there begins with this id, and more follows."""
+    """Build the conditions that the key's value starts with this id and is longer than it."""
     return (
         Compare(key, Target.VALUE, Relation.GREATER, transaction),
         Compare(key, Target.VALUE, Relation.LESS, successor(transaction)),
@@ -132,58 +134,61 @@ def begins_with(key: bytes, transaction: bytes) -> tuple[Compare, Compare]:
 
 
 def successor(transaction: bytes) -> bytes:
-    """The id that follows; no id of ours is the last one."""
+    """Return the next packed id. A UUIDv7 is never the largest value, so this cannot overflow."""
     return (int.from_bytes(transaction, "big") + 1).to_bytes(TRANSACTION_BYTES, "big")
 
 
 def record_value(answer: str | None, decision: bytes) -> bytes:
+    """Encode the value of a record key."""
     return _STATES[answer] + decision
 
 
 def answer_of(record: bytes) -> str | None:
-    """What a last resource has answered, by the value of a record; None if there is none."""
+    """Return the last resource's outcome from a record's value, or None if not delegated."""
     return _ANSWERS[record[:1]]
 
 
 def left_value(answer: str | None, branches: bytes) -> bytes:
-    """The branches in the order of their ids, so that whoever knows them all knows the value."""
+    """Encode the value of a pending key. Branches are sorted so that the value is predictable."""
     ordered = b"".join(sorted(split(branches))) if len(branches) > BRANCH_BYTES else branches
     return OPEN + ordered if answer == AWAITED else ordered
 
 
 def split(branches: bytes) -> list[bytes]:
-    """The ids of branches, eight bytes each, of a value without what it may begin with."""
-    return [branches[at : at + BRANCH_BYTES] for at in range(0, len(branches), BRANCH_BYTES)]
+    """Split a pending value, without its `UNRESOLVED` prefix, into eight-byte branch ids."""
+    return [
+        branches[offset : offset + BRANCH_BYTES] for offset in range(0, len(branches), BRANCH_BYTES)
+    ]
 
 
-def is_open(left: bytes) -> bool:
-    """A last resource has not answered yet."""
-    return len(left) % BRANCH_BYTES == 1
+def is_open(pending: bytes) -> bool:
+    """Return whether a pending value shows that the last resource's outcome is not recorded."""
+    return len(pending) % BRANCH_BYTES == 1
 
 
-def decoded(transaction: bytes, record: Pair, left: Pair | None, log: LogId) -> Record:
-    """Both keys as they stood at one moment.
+def decoded(transaction: bytes, record: Pair, pending: Pair | None, log: LogId) -> Record:
+    """Decode a record from its two keys, which must come from one snapshot.
 
-    Raises `ValueError` for what cannot be read, or contradicts itself.
+    Raises `ValueError` if they are unreadable or inconsistent.
     """
     state, decision = record.value[:1], record.value[1:]
-    unmarked = b"" if left is None else left.value
-    if state not in _ANSWERS or (state == OPEN) is not is_open(unmarked):
+    pending_bytes = b"" if pending is None else pending.value
+    if state not in _ANSWERS or (state == OPEN) is not is_open(pending_bytes):
         raise ValueError(f"the record of {unpack_transaction(transaction)} contradicts itself")
-    branches = unmarked.removeprefix(OPEN) if is_open(unmarked) else unmarked
+    branches = pending_bytes.removeprefix(OPEN) if is_open(pending_bytes) else pending_bytes
     return rows.decoded(Row(transaction, decision, branches, _ANSWERS[state]), log)
 
 
-def readable(transaction: bytes, record: Pair, left: Pair | None, log: LogId) -> Record:
-    """As `decoded`; raises `RecordUnreadable`, as what cannot be read is never taken for absent."""
+def readable(transaction: bytes, record: Pair, pending: Pair | None, log: LogId) -> Record:
+    """Like `decode_record`, but raise `RecordUnreadable`: a damaged record is not an absent one."""
     try:
-        return decoded(transaction, record, left, log)
+        return decoded(transaction, record, pending, log)
     except ValueError as error:
         raise RecordUnreadable(f"a record of the decision log cannot be read: {error}") from error
 
 
 def horizon_of(pair: Pair | None) -> TransactionId:
-    """Raises `LogUnavailable` where there is none: nothing can be recorded without it."""
+    """Decode the horizon. Raises `LogUnavailable` if it is missing or invalid."""
     try:
         return unpack_transaction(b"" if pair is None else pair.value)
     except ValueError as error:
@@ -194,5 +199,5 @@ def horizon_of(pair: Pair | None) -> TransactionId:
 
 
 def holder_of(claim: Pair) -> TransactionId:
-    """The transaction that holds a claim."""
+    """Return the transaction that holds a claim."""
     return unpack_transaction(claim.value[1 : 1 + TRANSACTION_BYTES])

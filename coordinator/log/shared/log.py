@@ -1,9 +1,9 @@
-"""A decision log in a store that the processes of many machines share.
+"""Decision log in a key-value store that processes on many machines share.
 
-Every change is one step of the store that compares what it rests on; nothing is decided by what was
-read before, by a lease or by a clock. What several callers propose at the same time shares a step.
+Every change is one store transaction that compares the values it depends on. No decision relies on
+an earlier read, a lease or a clock. Concurrent proposals share a transaction.
 
-After a lost answer a step is taken again, for up to five seconds, and finds what it has written.
+After a lost response the transaction is retried for up to five seconds, and finds its own writes.
 """
 
 from __future__ import annotations
@@ -60,21 +60,22 @@ _T = TypeVar("_T")
 
 
 class SharedLog(ABC):
-    """The ports `Log` and `Journal` beneath a prefix. A closed one raises `LogUnavailable`.
+    """Base class that implements `Log` and `Journal` below a key prefix.
 
-    A subclass knows the store. It belongs to the event loop on which it was opened. A copy that
-    came into a child process by a fork raises `ConfigurationError` until it is opened there.
+    Subclasses provide the store's client. An instance is bound to the event loop that opened it,
+    and raises `LogUnavailable` while closed. In a forked child it raises `ConfigurationError` until
+    it is opened there.
     """
 
     watch: Watch | None = None
     full = ""
-    """The beats of members, which stand in the same store, tell it."""
+    """Always empty: heartbeats use the same store and report when it is full."""
     _ended_runs: Backlog
     _ids: saga_ids.IdPurger
 
-    def __init__(self, place: object, prefix: str) -> None:
-        self.place = place
-        """Where it is, for people."""
+    def __init__(self, location: object, prefix: str) -> None:
+        self.place = location
+        """The location of the log, as shown in messages."""
         self._layout = Layout(prefix)
         self._process = 0
         self._keys: KeyStore | None = None
@@ -92,23 +93,23 @@ class SharedLog(ABC):
 
     @abstractmethod
     def _connect(self) -> KeyStore:
-        """A new client, not yet open."""
+        """Return a new client that is not open yet."""
 
     @abstractmethod
-    async def _look(self, keys: Any) -> Origin:
-        """What the store says of itself, through an open client."""
+    async def _look(self, client: Any) -> Origin:
+        """Return the store's cluster identity, which is used to detect restores."""
 
     @abstractmethod
     async def check(self, settings: Settings) -> LogCheck:
-        """See `CheckableLog`; it need not be open."""
+        """Implement `CheckableLog.check`. The log need not be open."""
 
     async def _make_room(self, store: Store) -> None:
-        """Let the store drop what it keeps of former values, if it keeps any."""
+        """Let the store discard old versions and other garbage, if it has any."""
         return
 
-    async def _confirm_rollback(self, keys: Any, before: Origin) -> Origin | None:
+    async def _confirm_rollback(self, client: Any, before: Origin) -> Origin | None:
         """Return the state of the store through a new client, or None if it lost nothing."""
-        return await self._look(keys)
+        return await self._look(client)
 
     def guarded(self, connect: Callable[[], KeyStore]) -> Callable[[], KeyStore]:
         """Wrap a client factory, so that a rollback noticed by its clients is recorded too."""
@@ -119,19 +120,19 @@ class SharedLog(ABC):
         opened = self._identity
         if opened is None:
             return False
-        keys = self._connect()
-        await keys.open()
+        client = self._connect()
+        await client.open()
         try:
             if finding.origin is None:
-                origin: Origin | None = await self._look(keys)
+                origin: Origin | None = await self._look(client)
             else:
-                origin = await self._confirm_rollback(keys, finding.origin)
+                origin = await self._confirm_rollback(client, finding.origin)
             if origin is not None:
-                about = keys, self.place, self._layout, origin, opened, str(finding)
-                await record_rollback(*about, decided_ms=self._newest_ms)
+                arguments = client, self.place, self._layout, origin, opened, str(finding)
+                await record_rollback(*arguments, decided_ms=self._newest_ms)
             return origin is not None
         finally:
-            await keys.close()
+            await client.close()
 
     async def _verify_history(self) -> None:
         """Raise `StoreRolledBack` if the last decision that this process recorded is gone."""
@@ -150,28 +151,28 @@ class SharedLog(ABC):
         if self._store is not None and self._process == os.getpid():
             return self._store.identity
         await self._guard.start()
-        keys = self._connect()
-        await keys.open()
+        client = self._connect()
+        await client.open()
         try:
-            guarded = GuardedStore(keys, self._guard)
-            store = await open_store(guarded, self.place, self._layout, await self._look(keys))
+            guarded = GuardedStore(client, self._guard)
+            store = await open_store(guarded, self.place, self._layout, await self._look(client))
         except BaseException:
-            await keys.close()
+            await client.close()
             raise
-        self._process, self._keys, self._store = os.getpid(), keys, store
+        self._process, self._keys, self._store = os.getpid(), client, store
         self._proposals, self._changes = Proposals(store), set()
         self._ended_runs, self._ids = Backlog(store, store.layout.ending), saga_ids.IdPurger(store)
         self._identity, self._last_decided, self._newest_ms = store.identity, None, 0
         return store.identity
 
     async def restored(self) -> None:
-        """It was restored from a backup: nothing decided since may be decided again."""
-        keys = self._connect()
-        await keys.open()
+        """Raise the horizon after a restore, so that lost decisions cannot be made again."""
+        client = self._connect()
+        await client.open()
         try:
-            await note_restore(keys, self.place, self._layout, await self._look(keys))
+            await note_restore(client, self.place, self._layout, await self._look(client))
         finally:
-            await keys.close()
+            await client.close()
 
     async def lower_horizon(self) -> bool:
         """Repair the log after a clock was ahead; return False if nothing lies in the future.
@@ -179,38 +180,38 @@ class SharedLog(ABC):
         The caller must make sure that the local clock is right. Processes that have the log open
         can write nothing more.
         """
-        keys = self._connect()
-        await keys.open()
-        try:
-            return await lower_horizon(keys, self.place, self._layout, await self._look(keys))
-        finally:
-            await keys.close()
-
-    async def fill(self, start: tuple[LogIdentity, bytes], keys: Keys, progress: Progress) -> int:
-        """Make it a copy of another log, whose identity and horizon `start` it."""
         client = self._connect()
         await client.open()
         try:
-            filling = Filling(client, self.place, self._layout, await self._look(client))
-            return await fill(filling, start, keys, progress)
+            return await lower_horizon(client, self.place, self._layout, await self._look(client))
+        finally:
+            await client.close()
+
+    async def fill(self, start: tuple[LogIdentity, bytes], pairs: Keys, progress: Progress) -> int:
+        """Make this log a copy of another, whose identity and horizon are in `start`."""
+        client = self._connect()
+        await client.open()
+        try:
+            importer = Filling(client, self.place, self._layout, await self._look(client))
+            return await fill(importer, start, pairs, progress)
         finally:
             await client.close()
 
     @asynccontextmanager
     async def moving(self, layout: Layout) -> AsyncIterator[tuple[tuple[LogIdentity, bytes], Keys]]:
-        """What a copy starts with, and all keys as they are called there.
+        """Fence the log and yield its identity and horizon, and its keys mapped to `layout`.
 
-        The log is closed for everybody, unless this fails.
+        The log stays closed to all processes, unless the block raises.
         """
         client = self._connect()
         await client.open()
         try:
-            original = Original(client, self.place, self._layout)
-            start = await original.fence()
+            exporter = Original(client, self.place, self._layout)
+            start = await exporter.fence()
             try:
-                yield start, original.keys_for(layout)
+                yield start, exporter.keys_for(layout)
             except BaseException:
-                await original.release()
+                await exporter.release()
                 raise
         finally:
             await client.close()
@@ -220,15 +221,15 @@ class SharedLog(ABC):
         return self._layout
 
     async def close(self) -> None:
-        keys, store, proposals = self._keys, self._store, self._proposals
+        client, store, proposals = self._keys, self._store, self._proposals
         self._keys = self._store = self._proposals = None
-        if keys is None or store is None or proposals is None or self._process != os.getpid():
+        if client is None or store is None or proposals is None or self._process != os.getpid():
             return
         await proposals.drained()
         if self._changes:
             await asyncio.wait(self._changes)
         await self._guard.stop()
-        await keys.close()
+        await client.close()
 
     @timed("decide")
     async def propose(self, proposal: Proposal) -> Answer:
@@ -279,9 +280,9 @@ class SharedLog(ABC):
     @timed("keep")
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         store = self._ready()
-        forgotten = await self._change(housekeeping.forget(store, limit, claims_before_ms))
+        purged = await self._change(housekeeping.forget(store, limit, claims_before_ms))
         await self._change(self._make_room(store))
-        return forgotten
+        return purged
 
     @timed("keep")
     async def register(self, name: str, identity: str, now_ms: int) -> Resource:
@@ -362,8 +363,8 @@ class SharedLog(ABC):
     async def forget_sagas(
         self, limit: int, *, ended_before_ms: int, keep: Keep | None = None
     ) -> int:
-        work = journals.forget(self._ready(), self._ended_runs, limit, ended_before_ms, keep)
-        count = await self._change(work)
+        operation = journals.forget(self._ready(), self._ended_runs, limit, ended_before_ms, keep)
+        count = await self._change(operation)
         self._ids.added += count
         return count
 
@@ -377,14 +378,16 @@ class SharedLog(ABC):
     async def count_claims(self, space: str) -> int:
         """Return the number of claims in a space, such as that of idempotency keys."""
         prefix = self._layout.claims.key(space.encode())
-        (found,) = await self._ready().read(Get(prefix + b"\0", prefix + b"\1", count_only=True))
-        return found.count
+        (result,) = await self._ready().read(Get(prefix + b"\0", prefix + b"\1", count_only=True))
+        return result.count
 
     async def count_ended_sagas(self) -> int:
         """Return the number of ended sagas of which the log holds the journal or the id."""
         ranges = self._layout.ended, self._layout.forgotten
-        found = await self._ready().read(*(Get(*keys, count_only=True) for keys in ranges))
-        return sum(result.count for result in found)
+        results = await self._ready().read(
+            *(Get(*key_range, count_only=True) for key_range in ranges)
+        )
+        return sum(result.count for result in results)
 
     def _ready(self) -> Store:
         if self._store is None:
@@ -396,9 +399,9 @@ class SharedLog(ABC):
             )
         return self._store
 
-    async def _change(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Do it whether or not its caller waits for it, and before the log is closed."""
-        task = asyncio.get_running_loop().create_task(work)
+    async def _change(self, operation: Coroutine[Any, Any, _T]) -> _T:
+        """Run a write to completion even if its caller is cancelled. `close` waits for it."""
+        task = asyncio.get_running_loop().create_task(operation)
         self._changes.add(task)
         task.add_done_callback(self._changed)
         return await asyncio.shield(task)
@@ -406,4 +409,4 @@ class SharedLog(ABC):
     def _changed(self, task: asyncio.Task[Any]) -> None:
         self._changes.discard(task)
         if not task.cancelled():
-            task.exception()  # its caller may have been cancelled, and asyncio would complain
+            task.exception()  # a cancelled caller never retrieves it, and asyncio would warn

@@ -1,4 +1,4 @@
-"""Lower the horizon of a shared log to the present; see `coordinator.log.lowered_horizon`."""
+"""Lower the horizon of a key-value log to the present; see `coordinator.log.lowered_horizon`."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ from syncpoint.coordinator.stores.base import KeyStore, Origin
 from syncpoint.coordinator.stores.operations import Conditional, Get, Put
 
 
-async def lower_horizon(keys: KeyStore, place: object, layout: Layout, origin: Origin) -> bool:
+async def lower_horizon(client: KeyStore, location: object, layout: Layout, origin: Origin) -> bool:
     """Set the horizon to the present if it or a record lies in the future; return whether so."""
     while True:
-        labels = (await keys.get(Get(layout.identity))).pairs
-        horizons = (await keys.get(Get(layout.horizon))).pairs
+        labels = (await client.get(Get(layout.identity))).pairs
+        horizons = (await client.get(Get(layout.horizon))).pairs
         if not labels or not horizons:
             return False
-        label, present_ms = read_label(labels[0], place), time.time_ns() // 1_000_000 + 1
-        newest_ms = await _find_newest_record(keys, layout, present_ms)
+        label, present_ms = read_label(labels[0], location), time.time_ns() // 1_000_000 + 1
+        newest_ms = await _find_newest_record(client, layout, present_ms)
         ahead_ms = max(id_time_ms(horizon_of(horizons[0])), newest_ms)
         if ahead_ms < present_ms:
             return False
         # A new value gives a new tag, which closes the ids of an earlier repair too.
-        former_ms = max(ahead_ms, await read_former_horizon(keys, layout)) + 1
-        await _reset_sweeps(keys, layout, present_ms)
+        former_ms = max(ahead_ms, await read_former_horizon(client, layout)) + 1
+        await _reset_sweeps(client, layout, present_ms)
         changes = (
             Put(layout.pasts.key(METADATA_NAME.encode()), str(former_ms).encode()),
             Put(layout.horizon, pack_transaction(id_floor(present_ms))),
             Put(layout.identity, msgspec.json.encode(labelled(label, origin, present_ms))),
         )
         unchanged = tuple(is_unchanged(pair.key, pair) for pair in (*labels, *horizons))
-        if (await keys.perform(Conditional(unchanged, changes))).succeeded:
+        if (await client.perform(Conditional(unchanged, changes))).succeeded:
             return True
 
 
-async def _find_newest_record(keys: KeyStore, layout: Layout, since_ms: int) -> int:
+async def _find_newest_record(client: KeyStore, layout: Layout, since_ms: int) -> int:
     """Return the time of the newest record, or 0 if it is older than `since_ms`."""
     start, newest_ms = layout.records.key(pack_transaction(id_floor(since_ms))), 0
     while True:
-        page = await keys.get(Get(start, layout.records.end, limit=PAGE, keys_only=True))
+        page = await client.get(Get(start, layout.records.end, limit=PAGE, keys_only=True))
         for name in filter(is_id, (layout.records.name(pair.key) for pair in page.pairs)):
             newest_ms = id_time_ms(unpack_transaction(name))
         if not page.more:
@@ -54,9 +54,9 @@ async def _find_newest_record(keys: KeyStore, layout: Layout, since_ms: int) -> 
         start = page.pairs[-1].key + b"\0"
 
 
-async def _reset_sweeps(keys: KeyStore, layout: Layout, present_ms: int) -> None:
+async def _reset_sweeps(client: KeyStore, layout: Layout, present_ms: int) -> None:
     """Move scans that are dated in the future to the present, or later scans would be ignored."""
-    for pair in (await keys.get(Get(*layout.resources))).pairs:
+    for pair in (await client.get(Get(*layout.resources))).pairs:
         if is_readable(pair, Resource) and (known := decoded(pair, Resource)).swept_ms > present_ms:
             reset = msgspec.structs.replace(known, clear=id_floor(present_ms), swept_ms=present_ms)
-            await keys.perform(Conditional(then=(Put(pair.key, msgspec.json.encode(reset)),)))
+            await client.perform(Conditional(then=(Put(pair.key, msgspec.json.encode(reset)),)))

@@ -1,9 +1,9 @@
-"""Opening a log in a store: made there once, recognised afterwards, fenced after a restore.
+"""Creating, identifying and fencing a log in a key-value store.
 
-The key `log` says whose log it is, and what the store said of itself when it was written. A store
-that was made from a copy does not continue that one. It knows nothing of what was decided after the
-copy, so the horizon is raised to the present before anybody can use the log, as `log restore` does
-with a file.
+The key `log` holds the log's id and the store's cluster identity at the time of writing. A store
+that was restored from a backup does not match that identity. It lacks the decisions made after the
+backup, so the horizon is raised to the present before the log is used, as `log restore` does for a
+file.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ from syncpoint.coordinator.stores.operations import (
 logger = logging.getLogger("syncpoint.log")
 
 FORMAT = 1
-"""Of the keys and of what they hold. A later program that changes it is refused by this one."""
+"""Format version of the keys and values. This release rejects logs with a higher one."""
 
 MOVED = 1000
-"""The format of a log that was copied elsewhere: every program refuses it."""
+"""Format version of a log that was copied elsewhere, which every release rejects."""
 
 UNKNOWN_SURPLUS = -(1 << 62)
-"""Lower than any: every program takes the store for the same while it has the same id."""
+"""A surplus below any real one, so that every release compares only the cluster id."""
 
 
 class Label(msgspec.Struct, frozen=True):
-    """What the key `log` holds, as JSON."""
+    """The JSON value of the key `log`: the identity of the log and of its store."""
 
     syncpoint: str
     format: int
@@ -66,38 +66,38 @@ class Label(msgspec.Struct, frozen=True):
     surplus: int = 0
 
     def is_of(self, origin: Origin) -> bool:
-        """It was not restored from a snapshot since."""
+        """Return whether the store was not restored from a snapshot since the label was written."""
         return origin.continues(int(self.cluster or "0", 16), self.surplus)
 
 
-async def open_store(keys: KeyStore, place: object, layout: Layout, origin: Origin) -> Store:
-    """The log that stands there, or a new one if there is nothing at all; `place` is for people.
+async def open_store(client: KeyStore, location: object, layout: Layout, origin: Origin) -> Store:
+    """Open the log, or create it if its prefix is empty. `location` is used in messages.
 
-    Raises `ConfigurationError` naming what is wrong and the fix, and `LogUnavailable`.
+    Raises `ConfigurationError` with the cause and the fix, or `LogUnavailable`.
     """
     while True:
-        found = await _find_or_create(keys, layout, place, origin)
-        label = read_label(found, place)
+        label_pair = await _find_or_create(client, layout, location, origin)
+        label = read_label(label_pair, location)
         if label.is_of(origin):
-            former_ms = await read_former_horizon(keys, layout)
+            former_ms = await read_former_horizon(client, layout)
             identity = LogIdentity(LogId(label.id), label.created_ms, former_ms)
-            return Store(keys, layout, identity, found)
+            return Store(client, layout, identity, label_pair)
         cause = (
-            f"the decision log {place} was restored from a backup, or is on another timeline or "
+            f"the decision log {location} was restored from a backup, or is on another timeline or "
             "server than before"
         )
-        await _raise_after_restore(keys, layout, place, found, origin, cause)
+        await _raise_after_restore(client, layout, location, label_pair, origin, cause)
 
 
-async def read_former_horizon(keys: KeyStore, layout: Layout) -> int:
+async def read_former_horizon(client: KeyStore, layout: Layout) -> int:
     """Return the horizon before it was last lowered, in milliseconds since the epoch, or 0."""
-    pairs = (await keys.get(Get(layout.pasts.key(METADATA_NAME.encode())))).pairs
+    pairs = (await client.get(Get(layout.pasts.key(METADATA_NAME.encode())))).pairs
     return int(pairs[0].value) if pairs else 0
 
 
 async def record_rollback(
-    keys: KeyStore,
-    place: object,
+    client: KeyStore,
+    location: object,
     layout: Layout,
     origin: Origin,
     opened: LogIdentity,
@@ -112,9 +112,9 @@ async def record_rollback(
     """
     while True:
         step = Conditional(then=(Get(layout.identity), Get(layout.horizon)))
-        answers = (await keys.perform(step)).answers
+        answers = (await client.perform(step)).answers
         identity, horizon = (answer.pairs for answer in answers if isinstance(answer, Found))
-        label = read_label(identity[0], place) if identity else None
+        label = read_label(identity[0], location) if identity else None
         if label is None or label.id != opened.id:
             return
         if label.created_ms > max(opened.created_ms, decided_ms):
@@ -123,26 +123,26 @@ async def record_rollback(
         horizon_ms = id_time_ms(horizon_of(horizon[0] if horizon else None))
         present_ms = max(_now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
         raised = labelled(label, origin, present_ms)
-        incident = await _describe_restore(keys, layout, label, cause, present_ms)
+        incident = await _describe_restore(client, layout, label, cause, present_ms)
         unchanged = (
             is_unchanged(layout.identity, identity[0]),
             is_at_most(layout.horizon, pack_transaction(id_floor(present_ms))),
         )
-        await _fence(keys, layout, unchanged, raised, incident)
+        await _fence(client, layout, unchanged, raised, incident)
 
 
 async def _describe_restore(
-    keys: KeyStore, layout: Layout, label: Label, cause: str, present_ms: int
+    client: KeyStore, layout: Layout, label: Label, cause: str, present_ms: int
 ) -> Incident:
     """Build the incident. The copy is at least as recent as the last sweep that it contains."""
-    pairs = (await keys.get(Get(*layout.resources))).pairs
+    pairs = (await client.get(Get(*layout.resources))).pairs
     sweeps = [decoded(pair, Resource).swept_ms for pair in pairs if is_readable(pair, Resource)]
     since_ms = max(min(sweeps, default=0), label.created_ms)
     return restore_incident(cause, min(since_ms, present_ms), present_ms)
 
 
 async def _fence(
-    keys: KeyStore,
+    client: KeyStore,
     layout: Layout,
     unchanged: tuple[Compare, ...],
     raised: Label,
@@ -156,8 +156,8 @@ async def _fence(
     if incident is not None:
         key = layout.incidents.key(incident.gid.encode())
         changes.append(Put(key, msgspec.json.encode(incident)))
-    done = await keys.perform(Conditional(unchanged, tuple(changes)))
-    if done.succeeded and incident is not None:
+    outcome = await client.perform(Conditional(unchanged, tuple(changes)))
+    if outcome.succeeded and incident is not None:
         log_event(
             logger,
             logging.ERROR,
@@ -169,20 +169,22 @@ async def _fence(
         )
 
 
-async def note_restore(keys: KeyStore, place: object, layout: Layout, origin: Origin) -> None:
-    """Nothing could notice that the store went back to a backup: a person has said so."""
-    found = await _find_or_create(keys, layout, place, origin)
-    await _raise_after_restore(keys, layout, place, found, origin)
+async def note_restore(client: KeyStore, location: object, layout: Layout, origin: Origin) -> None:
+    """Raise the horizon after an operator has reported a restore that could not be detected."""
+    label_pair = await _find_or_create(client, layout, location, origin)
+    await _raise_after_restore(client, layout, location, label_pair, origin)
 
 
-async def _find_or_create(keys: KeyStore, layout: Layout, place: object, origin: Origin) -> Pair:
-    """The key `log`, written now if there is nothing beneath the prefix."""
-    # To read is possible also where the store is full.
-    found = await keys.get(Get(layout.identity))
-    if found.pairs:
-        return found.pairs[0]
+async def _find_or_create(
+    client: KeyStore, layout: Layout, location: object, origin: Origin
+) -> Pair:
+    """Return the key `log`, creating the log first if its prefix is empty."""
+    # Read first, because reads also work when the store is full.
+    label_pair = await client.get(Get(layout.identity))
+    if label_pair.pairs:
+        return label_pair.pairs[0]
     created_ms = _now_ms()
-    server_ms = min(await read_server_clocks(place), default=created_ms)
+    server_ms = min(await read_server_clocks(location), default=created_ms)
     if created_ms - server_ms > TOLERANCE_MS:
         created_ms = server_ms  # A horizon in the future would stop every correct clock.
     new = Label("decision log", FORMAT, secrets.token_hex(8), created_ms)
@@ -199,66 +201,72 @@ async def _find_or_create(keys: KeyStore, layout: Layout, place: object, origin:
         ),
         (Get(layout.identity), Get(*all_keys, limit=1, keys_only=True)),
     )
-    answers = (await keys.perform(step)).answers
-    found, *others = (each for each in answers if isinstance(each, Found))
-    if found.pairs:
-        return found.pairs[0]
+    answers = (await client.perform(step)).answers
+    label_pair, *others = (answer for answer in answers if isinstance(answer, Found))
+    if label_pair.pairs:
+        return label_pair.pairs[0]
     first = others[0].pairs[0].key.decode(errors="replace") if others else ""
     raise ConfigurationError(
-        f"{place} holds keys of something else, such as {first}: name another place in the log's "
-        "URL"
+        f"{location} holds keys of something else, such as {first}: use another location in the "
+        "log's URL"
     )
 
 
-def read_label(found: Pair, place: object) -> Label:
-    """Raises `ConfigurationError` for what is no log that this program can use."""
+def read_label(label_pair: Pair, location: object) -> Label:
+    """Decode the key `log`. Raises `ConfigurationError` if this release cannot use the log."""
     try:
-        label = msgspec.json.decode(found.value, type=Label)
+        label = msgspec.json.decode(label_pair.value, type=Label)
     except msgspec.MsgspecError as error:
         raise ConfigurationError(
-            f"{place} holds no decision log of Syncpoint: its key {found.key.decode()} is "
-            f"something else ({one_line(error)}); name another place in the log's URL"
+            f"{location} holds no decision log of Syncpoint: its key {label_pair.key.decode()} is "
+            f"something else ({one_line(error)}); use another location in the log's URL"
         ) from error
     if label.format == MOVED:
         raise ConfigurationError(
-            f"the decision log {place} was copied to another place: name that one in the log's URL"
+            f"the decision log {location} was copied to another place: name that one in "
+            "the log's URL"
         )
     if label.format > FORMAT:
         raise ConfigurationError(
-            f"the decision log {place} has format {label.format}, made by a newer version of "
+            f"the decision log {location} has format {label.format}, made by a newer version of "
             f"Syncpoint, and this one reads format {FORMAT}: upgrade Syncpoint here as well"
         )
     return label
 
 
 async def _raise_after_restore(
-    keys: KeyStore, layout: Layout, place: object, found: Pair, origin: Origin, cause: str = ""
+    client: KeyStore,
+    layout: Layout,
+    location: object,
+    label_pair: Pair,
+    origin: Origin,
+    cause: str = "",
 ) -> None:
     """Keep decisions made after the backup from being made again; a `cause` becomes an incident."""
-    present_ms = _now_ms() + 1  # ids of this very millisecond may be taken
+    present_ms = _now_ms() + 1  # ids of the current millisecond may be in use
     present = pack_transaction(id_floor(present_ms))
     newer = Get(layout.records.key(present), layout.records.end, limit=PAGE, keys_only=True)
     step = Conditional(then=(Get(layout.horizon), newer))
-    answers = (await keys.perform(step)).answers
-    horizon, later = (each for each in answers if isinstance(each, Found))
+    answers = (await client.perform(step)).answers
+    horizon, later = (answer for answer in answers if isinstance(answer, Found))
     before = horizon_of(horizon.pairs[0] if horizon.pairs else None)
     is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
     if is_ahead or id_time_ms(before) >= present_ms:
         raise ConfigurationError(
-            f"the decision log {place} was restored from a backup, and this machine's clock is "
+            f"the decision log {location} was restored from a backup, and this machine's clock is "
             "behind the log's newest entries: set the clock right, then start again. If this clock "
             "is right and another was ahead, run `syncpoint log restored --clock-was-ahead`"
         )
-    label, incident = read_label(found, place), None
+    label, incident = read_label(label_pair, location), None
     if cause:
-        incident = await _describe_restore(keys, layout, label, cause, present_ms)
-    # Where another process was faster the log is looked at once more.
-    unchanged = is_unchanged(layout.identity, found)
-    await _fence(keys, layout, (unchanged,), labelled(label, origin, present_ms), incident)
+        incident = await _describe_restore(client, layout, label, cause, present_ms)
+    # If another process was faster, this fails and `open_store` reads the label again.
+    unchanged = is_unchanged(layout.identity, label_pair)
+    await _fence(client, layout, (unchanged,), labelled(label, origin, present_ms), incident)
 
 
 def labelled(label: Label, origin: Origin, created_ms: int) -> Label:
-    """With what the store says of itself now."""
+    """Return the label with the store's current cluster identity and a new `created_ms`."""
     surplus = UNKNOWN_SURPLUS if origin.surplus is None else origin.surplus
     return msgspec.structs.replace(
         label, created_ms=created_ms, cluster=f"{origin.cluster:016x}", surplus=surplus

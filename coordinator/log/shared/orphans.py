@@ -31,8 +31,8 @@ class OrphanCollector:
     parts by a digest: their keys are found by scanning the log, a few pages in each round.
     """
 
-    def __init__(self, keys: ChunkedStore, layout: Layout) -> None:
-        self.keys = keys
+    def __init__(self, client: ChunkedStore, layout: Layout) -> None:
+        self.keys = client
         self._layout = layout
         self._due = 0.0
         self._last_checked = b""

@@ -1,8 +1,8 @@
-"""Proposals of one process on their way: what queues during a step shares the next one.
+"""Batching of one process's proposals: those that queue during a request share the next one.
 
-Each is a step of its own inside the common one, so that none depends on another. What a step costs
-is counted by its operations, so the horizon is compared once, for the oldest of them all, and why a
-proposal was refused is read afterwards: that is rare.
+Each proposal is an independent conditional write within the batch. A request's cost grows with its
+operations, so the horizon is compared once, against the oldest id. Rejections are rare, so their
+reason is read afterwards.
 """
 
 from __future__ import annotations
@@ -42,130 +42,131 @@ from syncpoint.coordinator.stores.operations import Conditional, Operation, Put,
 from syncpoint.coordinator.stores.retrying import KeysLocked, keep_trying
 
 BYTES_BESIDE = 1024
-"""More than the keys of a record have, and what is left of it."""
+"""Upper bound of the size of a record's keys and its pending value."""
 MANY = 24
-"""So many proposals need not wait until the store has the step before them on its disk."""
+"""Number of queued proposals that are sent without waiting for the previous batch."""
 
 
-def step_of(new: Insertion, layout: Layout) -> Conditional:
-    """Record unless a record stands, a claim is held or a lock is gone.
+def step_of(encoded: Insertion, layout: Layout) -> Conditional:
+    """Build the write that records a proposal unless a record, claim or lock blocks it.
 
-    The common step compares the horizon.
+    The enclosing request compares the horizon.
     """
-    record = layout.records.key(new.id)
+    record = layout.records.key(encoded.id)
     compares = [is_absent(record)]
-    changes = [Put(record, record_value(new.answer, new.decision))]
-    if new.unfinished:
-        changes.append(Put(layout.left.key(new.id), left_value(new.answer, new.unmarked)))
-    for claim in dict.fromkeys(new.claims):
+    changes = [Put(record, record_value(encoded.answer, encoded.decision))]
+    if encoded.unfinished:
+        changes.append(
+            Put(layout.left.key(encoded.id), left_value(encoded.answer, encoded.unmarked))
+        )
+    for claim in dict.fromkeys(encoded.claims):
         name = claim_name(claim)
         key = layout.claims.key(name)
         compares.append(is_absent(key))
-        changes.append(Put(key, record_value(new.answer, new.id + new.attachment)))
-        changes.append(Put(layout.claims_by_age.key(new.id + name), b""))
-    if new.sagas:
-        awaits = new.id if new.answer == AWAITED else b""
-        free, begun = journals.starting(new.sagas, awaits, layout)
+        changes.append(Put(key, record_value(encoded.answer, encoded.id + encoded.attachment)))
+        changes.append(Put(layout.claims_by_age.key(encoded.id + name), b""))
+    if encoded.sagas:
+        awaits = encoded.id if encoded.answer == AWAITED else b""
+        free, puts_for_sagas = journals.starting(encoded.sagas, awaits, layout)
         compares += free
-        changes += begun
-    for lock in new.locks:
+        changes += puts_for_sagas
+    for lock in encoded.locks:
         compares += begins_with(layout.attempts.key(claim_name(lock.claim)), key_of(lock.ticket))
     return Conditional(tuple(compares), tuple(changes))
 
 
 class Job:
-    """A proposal, and who waits for its answer until `give_up_at` at the most."""
+    """A queued proposal and the future of its caller, who waits until `deadline` at most."""
 
-    def __init__(self, proposal: Proposal, store: Store, give_up_at: float) -> None:
-        """Raises `ProtocolError` for a proposal that cannot be stored."""
+    def __init__(self, proposal: Proposal, store: Store, deadline: float) -> None:
+        """Encode the proposal. Raises `ProtocolError` if it cannot be stored."""
         try:
-            new = insertion(proposal, store.identity.id)
-            self.value = record_value(new.answer, new.decision)
-            left = left_value(new.answer, new.unmarked) if new.unfinished else b""
-            step = step_of(new, store.layout) if new.takes_keys else None
+            encoded = insertion(proposal, store.identity.id)
+            self.value = record_value(encoded.answer, encoded.decision)
+            pending = left_value(encoded.answer, encoded.unmarked) if encoded.unfinished else b""
+            step = step_of(encoded, store.layout) if encoded.takes_keys else None
         except ValueError as error:
             raise ProtocolError(f"the log cannot record this decision: {error}") from error
         self.step: Operation
         self.keys: Sequence[bytes] = ()
-        """What it takes besides its record: claims, and names of sagas."""
-        self.bytes = BYTES_BESIDE + len(new.decision)
-        if step is None:  # nearly all of them, for less
+        """The keys that it writes besides its record, such as claims and saga ids."""
+        self.bytes = BYTES_BESIDE + len(encoded.decision)
+        if step is None:  # fast path for the common case
             layout = store.layout
             self.step = Register(
-                layout.records.key(new.id), self.value, layout.left.key(new.id), left
+                layout.records.key(encoded.id), self.value, layout.left.key(encoded.id), pending
             )
-            self.operations = 1 + bool(left)
+            self.operations = 1 + bool(pending)
         else:
             self.step = step
-            self.operations = len(step.then) + len(new.locks)
-            self.keys = [each.key for each in step.then[1:] if isinstance(each, Put)]
-            puts = (each for each in step.then[1:] if isinstance(each, Put))
-            self.bytes += sum(len(each.key) + len(each.value) for each in puts)
-        self.id = new.id
-        self.new = new
+            self.operations = len(step.then) + len(encoded.locks)
+            self.keys = [operation.key for operation in step.then[1:] if isinstance(operation, Put)]
+            puts = (operation for operation in step.then[1:] if isinstance(operation, Put))
+            self.bytes += sum(len(operation.key) + len(operation.value) for operation in puts)
+        self.id = encoded.id
+        self.new = encoded
         self.proposal = proposal
-        self.give_up_at = give_up_at
+        self.give_up_at = deadline
         self.future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self.tried = False
         self.same: list[Job] = []
-        """Proposals for the same id that came later, before this one was on its way."""
+        """Later proposals for the same id that arrived before this one was sent."""
         limits = store.limits
         is_too_wide = self.operations > limits.operations // 2
         # Keys that are only compared take operations too.
         self.operations = max(self.operations, limits.size_of(self.step))
         if self.bytes > limits.value_bytes or is_too_wide or not limits.fits(self.operations):
             raise ProtocolError(
-                f"the log cannot record this decision: with {len(new.claims)} claims and "
-                f"{len(new.sagas)} sagas it has {self.bytes} bytes, more than one step takes: "
-                "attach less"
+                f"the log cannot record this decision: with {len(encoded.claims)} claims and "
+                f"{len(encoded.sagas)} sagas it has {self.bytes} bytes, more than fits in one "
+                "request: attach less"
             )
 
 
-async def refusal(store: Store, new: Insertion, tried: bytes | None = None) -> Answer | None:
-    """What stands in its way, in the order of the port; None if nothing does any more.
+async def refusal(store: Store, encoded: Insertion, tried: bytes | None = None) -> Answer | None:
+    """Return what blocks a proposal, in the order of `DecisionLog.propose`, or None.
 
-    A record of the value that was `tried` is its own, whose answer was lost.
+    A record whose value equals `tried` was written by this proposal, whose response was lost.
     """
-    layout, claims = store.layout, dict.fromkeys(new.claims)
+    layout, claims = store.layout, dict.fromkeys(encoded.claims)
     keys = (layout.claims.key(claim_name(claim)) for claim in claims)
-    record, left, horizon, *held = await store.read_ones(
-        layout.records.key(new.id), layout.left.key(new.id), layout.horizon, *keys
+    record, pending, horizon, *held = await store.read_ones(
+        layout.records.key(encoded.id), layout.left.key(encoded.id), layout.horizon, *keys
     )
     if record is not None:
         ours = record.value == tried
-        return Stands(readable(new.id, record, left, store.identity.id), ours)
-    passed = horizon_of(horizon)
-    if new.id < key_of(passed):
-        return BelowHorizon(passed)
+        return Stands(readable(encoded.id, record, pending, store.identity.id), ours)
+    horizon_id = horizon_of(horizon)
+    if encoded.id < key_of(horizon_id):
+        return BelowHorizon(horizon_id)
     for claim, holder in zip(claims, held, strict=True):
         if holder is not None:
             return ClaimHeld(claim, holder_of(holder))
-    for start in new.sagas:
+    for start in encoded.sagas:
         run = await journals.holder_of(store, start)
         if run is not None:
             return ClaimHeld(start.claim, run)
-    for lock in new.locks:
-        (named,) = await store.read_ones(layout.attempts.key(claim_name(lock.claim)))
-        if named is None or not named.value.startswith(key_of(lock.ticket)):
+    for lock in encoded.locks:
+        (attempt,) = await store.read_ones(layout.attempts.key(claim_name(lock.claim)))
+        if attempt is None or not attempt.value.startswith(key_of(lock.ticket)):
             return LockGone(lock.claim)
     return None
 
 
 class Proposals:
-    """The queue of one open log, and the tasks that empty it, a step at a time."""
+    """The proposal queue of one open log, and the tasks that send it in batches."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._queue: deque[Job] = deque()
         self._steps = 0
-        """On their way."""
         self._delay = CommitDelay()
         self._tasks: set[asyncio.Task[None]] = set()
         self._horizon = b""
-        """At least so far it has risen."""
+        """A lower bound of the log's horizon."""
 
     def submit(self, proposal: Proposal) -> asyncio.Future[Answer]:
-        """Hand a proposal over. It is proposed whether or not anybody waits for the future."""
+        """Queue a proposal. It is proposed even if the returned future is cancelled."""
         job = Job(proposal, self._store, asyncio.get_running_loop().time() + ANSWER_SECONDS)
         if job.id < self._horizon:
             self._start(self._explain(job))
@@ -175,7 +176,7 @@ class Proposals:
         return job.future
 
     async def drained(self) -> None:
-        """Everything that was handed over has its answer."""
+        """Wait until every submitted proposal has a result."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -195,18 +196,20 @@ class Proposals:
         task.add_done_callback(self._tasks.discard)
 
     async def _empty_queue(self) -> None:
-        pause = PAUSE_FIRST
+        backoff = PAUSE_FIRST
         try:
             while self._may_leave(beside=self._steps - 1):
-                leaves = asyncio.Event()
-                self._delay.wait(leaves.set)
-                await leaves.wait()
+                ready = asyncio.Event()
+                self._delay.wait(ready.set)
+                await ready.wait()
                 if not self._queue:
-                    return  # the other step has them all
+                    return  # a concurrent batch took them all
                 jobs = self._next_step()
                 oldest = min(job.id for job in jobs)
                 try:
-                    done = await self._store.write_once([job.step for job in jobs], oldest=oldest)
+                    outcomes = await self._store.write_once(
+                        [job.step for job in jobs], oldest=oldest
+                    )
                 except HasPassed:
                     for job in jobs:
                         self._start(self._explain(job))
@@ -217,12 +220,12 @@ class Proposals:
                     continue
                 except Exception as error:
                     self._failed(jobs, error)
-                    await asyncio.sleep(random.uniform(pause / 2, pause))
-                    pause = min(pause * 2, PAUSE_MOST)
+                    await asyncio.sleep(random.uniform(backoff / 2, backoff))
+                    backoff = min(backoff * 2, PAUSE_MOST)
                     continue
-                pause = PAUSE_FIRST
-                for job, each in zip(jobs, done, strict=True):
-                    if each.succeeded:
+                backoff = PAUSE_FIRST
+                for job, outcome in zip(jobs, outcomes, strict=True):
+                    if outcome.succeeded:
                         self._answered(job, Stands(recorded(job.proposal), ours=True))
                     else:
                         self._start(self._explain(job))
@@ -236,7 +239,7 @@ class Proposals:
         async def attempt(_: float) -> bool:
             nonlocal error
             try:
-                (done,) = await self._store.write_once([job.step], oldest=job.id)
+                (outcome,) = await self._store.write_once([job.step], oldest=job.id)
             except HasPassed:
                 return False
             except KeysLocked as locked:
@@ -245,7 +248,7 @@ class Proposals:
             except BaseException:
                 job.tried = True
                 raise
-            return done.succeeded
+            return outcome.succeeded
 
         seconds = max(job.give_up_at - asyncio.get_running_loop().time(), PAUSE_MOST)
         try:
@@ -261,9 +264,9 @@ class Proposals:
             await self._explain(job)
 
     def _next_step(self) -> list[Job]:
-        """The next jobs that fit together. A step may write each key once."""
+        """Dequeue the next jobs that fit in one request, which may write each key only once."""
         jobs: dict[bytes, Job] = {}
-        later: list[Job] = []
+        deferred: list[Job] = []
         taken: set[bytes] = set()
         limits = self._store.limits
         size, largest, total = 0, 0, 0
@@ -279,23 +282,23 @@ class Proposals:
             if job.id in jobs:
                 jobs[job.id].same.append(job)
             elif job.id in taken or not taken.isdisjoint(job.keys):
-                later.append(job)
+                deferred.append(job)
                 taken.add(job.id)
             else:
                 jobs[job.id] = job
             taken.update(job.keys)
-        self._queue.extendleft(reversed(later))
-        # Whoever is left behind has waited already.
+        self._queue.extendleft(reversed(deferred))
+        # Jobs that remain queued have already waited.
         self._delay.siblings = 0 if self._queue else len(jobs) - 1
         return list(jobs.values())
 
     async def _explain(self, job: Job) -> None:
-        """Find out what stands in the way of a job that was refused; else propose it once more."""
+        """Find out why a job was rejected. If nothing blocks it any more, queue it again."""
         try:
             answer = await refusal(self._store, job.new, job.value if job.tried else None)
         except Exception as error:
-            for each in (job, *job.same):
-                _tell(each, error)
+            for waiter in (job, *job.same):
+                _tell(waiter, error)
             return
         if isinstance(answer, BelowHorizon):
             self._horizon = max(self._horizon, key_of(answer.horizon))
@@ -306,19 +309,21 @@ class Proposals:
             self._answered(job, answer)
 
     def _answered(self, job: Job, answer: Answer) -> None:
-        same, job.same = job.same, []
+        duplicates, job.same = job.same, []
         _settle(job, answer)
         if isinstance(answer, ClaimHeld | LockGone):
-            # It says nothing about the others, which may abort, or have other claims.
-            self._queue.extendleft(reversed(same))
+            # This does not apply to the duplicates, which may abort or have other claims.
+            self._queue.extendleft(reversed(duplicates))
             self._run()
             return
-        for each in same:
-            _settle(each, Stands(answer.record, False) if isinstance(answer, Stands) else answer)
+        for duplicate in duplicates:
+            _settle(
+                duplicate, Stands(answer.record, False) if isinstance(answer, Stands) else answer
+            )
 
     def _failed(self, jobs: list[Job], error: Exception) -> None:
-        """Try again what may be tried again, and tell who has waited long enough."""
-        waiting = [each for job in jobs for each in (job, *job.same)]
+        """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
+        waiting = [waiter for job in jobs for waiter in (job, *job.same)]
         for job in waiting:
             job.tried, job.same = True, []
         if not is_passing(error):
@@ -339,12 +344,12 @@ def _settle(job: Job, answer: Answer) -> None:
 
 
 def _tell(job: Job, error: Exception) -> None:
-    """Each caller gets an exception of its own, since it adds its traceback to it.
+    """Fail a job with its own copy of the error, because each caller adds a traceback to it.
 
-    That the last attempt wrote nothing does not speak for those before it, so it is never said.
+    `nothing_written` is never copied: an earlier attempt may have been written.
     """
     if not job.future.done():
         kind = type(error) if isinstance(error, LogFull | RecordUnreadable) else LogUnavailable
-        own = kind(str(error))
-        own.__cause__ = error
-        job.future.set_exception(own)
+        copy = kind(str(error))
+        copy.__cause__ = error
+        job.future.set_exception(copy)

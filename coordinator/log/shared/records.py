@@ -1,7 +1,7 @@
-"""Standing records: read and scanned, answered by a last resource, marked, and forgotten.
+"""Operations on stored records: read, scan, resolve, mark complete and purge.
 
-A change that rests on what was read compares that it is still so, and is worked out anew where it
-is not. A mark or a deletion that somebody else has made meanwhile is as good as one's own.
+A write that depends on a read compares that the value is unchanged, and is recomputed otherwise. A
+mark or deletion that another process made concurrently counts as success.
 """
 
 from __future__ import annotations
@@ -46,70 +46,74 @@ from syncpoint.coordinator.stores.operations import (
 )
 
 LATER_FORMAT = bytes([FORMAT_VERSION + 1])
-"""What the records of later programs begin with, or something above."""
+"""Lower bound of the first byte of records written in a newer format."""
 
 _Both = tuple[Pair | None, Pair | None]
-"""A record and what is left of it, at one moment."""
+"""A record key and its pending key, from one snapshot."""
 
 
 async def read(store: Store, transaction: TransactionId) -> Reading:
-    """What stands under an id, and the horizon at the same moment."""
+    """Read a transaction's record and the horizon from one snapshot."""
     id, layout = key_of(transaction), store.layout
-    record, left, horizon = await store.read_ones(
+    record, pending, horizon = await store.read_ones(
         layout.records.key(id), layout.left.key(id), layout.horizon
     )
-    found = None if record is None else readable(id, record, left, store.identity.id)
-    return Reading(found, horizon_of(horizon))
+    decoded_record = None if record is None else readable(id, record, pending, store.identity.id)
+    return Reading(decoded_record, horizon_of(horizon))
 
 
 async def scan(
     store: Store, after: TransactionId | None, limit: int, *, unfinished_only: bool
 ) -> Page:
-    """The next `limit` records after an id, in the order of ids."""
+    """Return up to `limit` records after an id, in id order."""
     layout = store.layout
-    kept = layout.left if unfinished_only else layout.records
+    key_range = layout.left if unfinished_only else layout.records
     start = b"" if after is None else successor(key_of(after))
-    ids, more = await _ids(store, kept, start, limit)
+    ids, more = await _ids(store, key_range, start, limit)
     records = [
-        _shown(store, id, record, left)
-        for id, (record, left) in (await _read_both(store, ids)).items()
-        # What was forgotten, or has ended, since its key was seen is no longer wanted.
-        if record is not None and (left is not None or not unfinished_only)
+        _shown(store, id, record, pending)
+        for id, (record, pending) in (await _read_both(store, ids)).items()
+        # Skip records that were purged or finished after their keys were listed.
+        if record is not None and (pending is not None or not unfinished_only)
     ]
     return Page(tuple(records), unpack_transaction(ids[-1]) if more else None)
 
 
-async def _ids(store: Store, kept: Range, start: bytes, limit: int) -> tuple[list[bytes], bool]:
-    """The next `limit` ids that have a key there, and whether there may be more."""
+async def _ids(
+    store: Store, key_range: Range, start: bytes, limit: int
+) -> tuple[list[bytes], bool]:
+    """Return up to `limit` ids in the range from `start`, and whether there may be more."""
     ids: list[bytes] = []
     while True:
-        wanted = Get(kept.key(start), kept.end, limit - len(ids), keys_only=True)
-        (found,) = await store.read(wanted)
-        for pair in found.pairs:
-            if is_id(kept.name(pair.key)):
-                ids.append(kept.name(pair.key))
+        get = Get(key_range.key(start), key_range.end, limit - len(ids), keys_only=True)
+        (page,) = await store.read(get)
+        for pair in page.pairs:
+            if is_id(key_range.name(pair.key)):
+                ids.append(key_range.name(pair.key))
             else:
                 store.pass_over(pair.key, not_ours(pair.key))
-        if len(ids) == limit or not found.more:
-            return ids, found.more
-        start = kept.name(found.pairs[-1].key) + b"\0"
+        if len(ids) == limit or not page.more:
+            return ids, page.more
+        start = key_range.name(page.pairs[-1].key) + b"\0"
 
 
 async def _read_both(store: Store, ids: Sequence[bytes]) -> dict[bytes, _Both]:
-    layout, most = store.layout, store.limits.operations // 2
+    layout, ids_per_read = store.layout, store.limits.operations // 2
     keys = [key for id in ids for key in (layout.records.key(id), layout.left.key(id))]
-    parts = [keys[at : at + 2 * most] for at in range(0, len(keys), 2 * most)]
-    found = [
+    parts = [
+        keys[offset : offset + 2 * ids_per_read] for offset in range(0, len(keys), 2 * ids_per_read)
+    ]
+    pairs = [
         pair
         for part in await asyncio.gather(*(store.read_ones(*part) for part in parts))
         for pair in part
     ]
-    return dict(zip(ids, zip(found[::2], found[1::2], strict=True), strict=True))
+    return dict(zip(ids, zip(pairs[::2], pairs[1::2], strict=True), strict=True))
 
 
-def _shown(store: Store, id: bytes, record: Pair, left: Pair | None) -> Record | Unreadable:
+def _shown(store: Store, id: bytes, record: Pair, pending: Pair | None) -> Record | Unreadable:
     try:
-        return decoded(id, record, left, store.identity.id)
+        return decoded(id, record, pending, store.identity.id)
     except ValueError as error:
         return Unreadable(unpack_transaction(id), str(error))
 
@@ -117,149 +121,159 @@ def _shown(store: Store, id: bytes, record: Pair, left: Pair | None) -> Record |
 async def record_answer(
     store: Store, transaction: TransactionId, answer: Verdict
 ) -> Verdict | None:
-    """Write a last resource's answer unless one stands; returns the one that stands."""
+    """Record a last resource's outcome unless it has one, and return the stored outcome."""
     if answer is Verdict.DELEGATED:
         raise ProtocolError("a last resource answers commit or abort")
     id, layout = key_of(transaction), store.layout
-    record_key, left_key = layout.records.key(id), layout.left.key(id)
-    of_claims = Get(layout.claims_by_age.key(id), layout.claims_by_age.key(successor(id)))
-    of_sagas = Get(layout.awaiting.key(id), layout.awaiting.key(successor(id)))
+    record_key, pending_key = layout.records.key(id), layout.left.key(id)
+    get_claims = Get(layout.claims_by_age.key(id), layout.claims_by_age.key(successor(id)))
+    get_sagas = Get(layout.awaiting.key(id), layout.awaiting.key(successor(id)))
     while True:
-        records, lefts, claims, sagas = await store.read(
-            Get(record_key), Get(left_key), of_claims, of_sagas
+        records, pending_pairs, claims, sagas = await store.read(
+            Get(record_key), Get(pending_key), get_claims, get_sagas
         )
         if not records.pairs:
             return None
-        record, left = records.pairs[0], next(iter(lefts.pairs), None)
-        stands = readable(id, record, left, store.identity.id)
-        if stands.decision.verdict is not Verdict.DELEGATED:
-            raise ProtocolError(f"{answer} is no answer to what stands under {transaction}")
-        if stands.answer is not None or left is None:
-            return stands.answer
+        record, pending = records.pairs[0], next(iter(pending_pairs.pairs), None)
+        stored = readable(id, record, pending, store.identity.id)
+        if stored.decision.verdict is not Verdict.DELEGATED:
+            raise ProtocolError(
+                f"{answer} is not a valid outcome for the record of transaction {transaction}"
+            )
+        if stored.answer is not None or pending is None:
+            return stored.answer
         changes: list[Put | Delete] = [
             Put(record_key, record_value(answer.value, record.value[1:])),
-            _left_of(left, left.value.removeprefix(OPEN) if answer is Verdict.COMMIT else b""),
+            _left_of(
+                pending, pending.value.removeprefix(OPEN) if answer is Verdict.COMMIT else b""
+            ),
             *journals.resolving(sagas.pairs, layout, commits=answer is Verdict.COMMIT),
         ]
         if answer is Verdict.ABORT:
-            for taken in claims.pairs:
-                name = layout.claims_by_age.name(taken.key)[len(id) :]
-                changes += [Delete(taken.key), Delete(layout.claims.key(name))]
-        unchanged = is_unchanged(record_key, record), is_unchanged(left_key, left)
-        (done,) = await store.write(Conditional(unchanged, tuple(changes)))
-        if done.succeeded:
+            for index_entry in claims.pairs:
+                name = layout.claims_by_age.name(index_entry.key)[len(id) :]
+                changes += [Delete(index_entry.key), Delete(layout.claims.key(name))]
+        unchanged = is_unchanged(record_key, record), is_unchanged(pending_key, pending)
+        (outcome,) = await store.write(Conditional(unchanged, tuple(changes)))
+        if outcome.succeeded:
             return answer
 
 
-def _left_of(left: Pair, remaining: bytes) -> Put | Delete:
-    """What is written once something has ended; with nothing left the key goes."""
-    return Put(left.key, remaining) if remaining else Delete(left.key)
+def _left_of(pending: Pair, remaining: bytes) -> Put | Delete:
+    """Build the write that stores the remaining branches, or deletes the key if there are none."""
+    return Put(pending.key, remaining) if remaining else Delete(pending.key)
 
 
-# Marks.
+# Completion marks.
 
 
 async def finish(store: Store, marks: Sequence[Mark]) -> None:
-    """Mark branches as ended; a mark of what the record does not name is passed over."""
+    """Mark branches as complete. Branches that the record does not list are ignored."""
     ended: dict[bytes, set[bytes]] = {}
     for mark in marks:
         ended.setdefault(key_of(mark.transaction), set()).add(pack_branches([mark.branch]))
-    # Mostly all that is left is marked at once. Then its value is known without reading it.
+    # Usually all pending branches are marked together, so the value is known without a read.
     steps = {}
     for id, branches in ended.items():
         key = store.layout.left.key(id)
-        all_of_it = Compare(key, Target.VALUE, Relation.EQUAL, left_value(None, b"".join(branches)))
-        steps[id] = Conditional((all_of_it,), (Delete(key),), (Get(key),))
+        is_all_pending = Compare(
+            key, Target.VALUE, Relation.EQUAL, left_value(None, b"".join(branches))
+        )
+        steps[id] = Conditional((is_all_pending,), (Delete(key),), (Get(key),))
     while steps:
-        adds = any(isinstance(each, Put) for step in steps.values() for each in step.then)
-        done = await store.write_all(list(steps.values()), adds=adds)
-        refused = {
-            id: found.pairs[0]
-            for id, each in zip(steps, done, strict=True)
-            for found in each.answers
-            if isinstance(found, Found) and found.pairs
+        adds = any(isinstance(item, Put) for step in steps.values() for item in step.then)
+        outcomes = await store.write_all(list(steps.values()), adds=adds)
+        mismatched = {
+            id: result.pairs[0]
+            for id, item in zip(steps, outcomes, strict=True)
+            for result in item.answers
+            if isinstance(result, Found) and result.pairs
         }
-        steps = dict(_marking(refused, ended))
+        steps = dict(_marking(mismatched, ended))
 
 
 def _marking(
-    lefts: Mapping[bytes, Pair], ended: Mapping[bytes, set[bytes]]
+    pending_pairs: Mapping[bytes, Pair], ended: Mapping[bytes, set[bytes]]
 ) -> Iterator[tuple[bytes, Conditional]]:
-    """For each that still has branches of those: take them away if it has not changed."""
-    for id, left in lefts.items():
-        start = OPEN if is_open(left.value) else b""
-        branches = split(left.value[len(start) :])
-        remaining = start + b"".join(each for each in branches if each not in ended[id])
-        if remaining != left.value:
+    """Yield a compare-and-set for each pending key that still lists a completed branch."""
+    for id, pending in pending_pairs.items():
+        start = OPEN if is_open(pending.value) else b""
+        branches = split(pending.value[len(start) :])
+        remaining = start + b"".join(branch for branch in branches if branch not in ended[id])
+        if remaining != pending.value:
             yield (
                 id,
                 Conditional(
-                    (is_unchanged(left.key, left),),
-                    (_left_of(left, remaining),),
-                    (Get(left.key),),
+                    (is_unchanged(pending.key, pending),),
+                    (_left_of(pending, remaining),),
+                    (Get(pending.key),),
                 ),
             )
 
 
-# Forgetting.
+# Purging.
 
 
 async def forget(store: Store, horizon: bytes, limit: int) -> int:
-    """Delete up to `limit` finished records below the horizon, the oldest first."""
-    records, left = store.layout.records, store.layout.left
-    forgotten, start, end = 0, b"", horizon
+    """Delete up to `limit` finished records below the horizon, oldest first."""
+    records, pending = store.layout.records, store.layout.left
+    purged, start, end = 0, b"", horizon
     damaged: list[Conditional] = []
-    while forgotten < limit and start < end:
+    while purged < limit and start < end:
         page, unfinished = await store.read(
             Get(records.key(start), records.key(end), limit),
-            # So many of what is left belong to the records of the page at the most.
-            Get(left.key(start), left.key(end), limit, keys_only=True),
+            # At most `limit` pending keys can belong to the records of this page.
+            Get(pending.key(start), pending.key(end), limit, keys_only=True),
         )
-        ids_left = {left.name(pair.key) for pair in unfinished.pairs}
+        pending_ids = {pending.name(pair.key) for pair in unfinished.pairs}
         runs: list[list[bytes]] = [[]]
         for pair in page.pairs:
             id = records.name(pair.key)
-            if id not in ids_left and _is_finished(store, id, pair):
+            if id not in pending_ids and _is_finished(store, id, pair):
                 runs[-1].append(id)
                 continue
             runs.append([])
-            if id not in ids_left and is_id(id) and pair.value[1:2] < LATER_FORMAT:
-                damaged.append(_show(pair, left.key(id)))
-        forgotten += await _delete(store, runs, limit - forgotten)
+            if id not in pending_ids and is_id(id) and pair.value[1:2] < LATER_FORMAT:
+                damaged.append(_show(pair, pending.key(id)))
+        purged += await _delete(store, runs, limit - purged)
         start = records.name(page.pairs[-1].key) + b"\0" if page.more else end
     await store.write_all(damaged)
-    return forgotten
+    return purged
 
 
 def _is_finished(store: Store, id: bytes, record: Pair) -> bool:
-    """False too for what cannot be read, or is not ours: it is never deleted."""
+    """Return whether a record may be deleted. Undecodable records and foreign keys may not."""
     if not is_id(id):
         return False
-    found = _shown(store, id, record, None)
-    return isinstance(found, Record) and found.finished
+    decoded_record = _shown(store, id, record, None)
+    return isinstance(decoded_record, Record) and decoded_record.finished
 
 
-def _show(record: Pair, left: bytes) -> Conditional:
-    """A damaged record counts as unfinished from now on, so that scans show it."""
-    return Conditional((is_unchanged(record.key, record), is_absent(left)), (Put(left, b""),))
+def _show(record: Pair, pending_key: bytes) -> Conditional:
+    """Build the write that marks a damaged record as unfinished, so that scans report it."""
+    return Conditional(
+        (is_unchanged(record.key, record), is_absent(pending_key)), (Put(pending_key, b""),)
+    )
 
 
-async def _delete(store: Store, runs: Sequence[Sequence[bytes]], most: int) -> int:
-    """Delete whole runs of records that follow each other; returns how many records were there.
+async def _delete(store: Store, runs: Sequence[Sequence[bytes]], limit: int) -> int:
+    """Delete ranges of consecutive records, and return the number of records deleted.
 
-    Two may do it at a time. Each run compares the horizon and the marks in its own step, and below
-    the horizon no record can appear in it.
+    This is safe to run concurrently. Each range delete compares the horizon and the pending keys,
+    and no new record can appear below the horizon.
     """
     layout, steps = store.layout, []
     for run in runs:
-        run, most = run[:most], most - len(run[:most])
+        run, limit = run[:limit], limit - len(run[:limit])
         if run:
             first, end = run[0], run[-1] + b"\0"
-            nothing_left = Compare(
+            none_pending = Compare(
                 layout.left.key(first), Target.CREATED, Relation.EQUAL, 0, layout.left.key(end)
             )
             has_passed = Compare(layout.horizon, Target.VALUE, Relation.GREATER, run[-1])
-            gone = Delete(layout.records.key(first), layout.records.key(end))
-            steps.append(Conditional((has_passed, nothing_left), (gone,)))
-    done = await store.write_all(steps, adds=False)
-    return sum(each.count for step in done for each in step.answers if isinstance(each, Deleted))
+            delete = Delete(layout.records.key(first), layout.records.key(end))
+            steps.append(Conditional((has_passed, none_pending), (delete,)))
+    outcomes = await store.write_all(steps, adds=False)
+    return sum(
+        result.count for step in outcomes for result in step.answers if isinstance(result, Deleted)
+    )

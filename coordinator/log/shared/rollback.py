@@ -97,7 +97,7 @@ class RollbackGuard:
             except (ConfigurationError, LogUnavailable) as error:
                 if not is_logged:
                     is_logged = True
-                    cause, why = str(finding), one_line(error)
+                    cause, reason = str(finding), one_line(error)
                     message = f"%s. {_NOT_RECORDED} (%s)"
                     log_event(
                         logger,
@@ -105,9 +105,9 @@ class RollbackGuard:
                         "restore-not-recorded",
                         message,
                         cause,
-                        why,
+                        reason,
                         cause=cause,
-                        error=why,
+                        error=reason,
                     )
             else:
                 self._finding = finding if self._is_recorded else None
@@ -126,9 +126,9 @@ _NOT_RECORDED = (
 class GuardedStore:
     """A `KeyStore` whose requests pass through a `RollbackGuard`."""
 
-    def __init__(self, keys: KeyStore, guard: RollbackGuard) -> None:
-        self.limits = keys.limits
-        self._keys = keys
+    def __init__(self, client: KeyStore, guard: RollbackGuard) -> None:
+        self.limits = client.limits
+        self._keys = client
         self._guard = guard
 
     async def open(self) -> None:

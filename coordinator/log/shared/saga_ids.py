@@ -1,6 +1,6 @@
-"""The ids of forgotten sagas, lest they run again.
+"""Tombstones of purged sagas, which prevent their ids from starting again.
 
-`forgotten/ID` holds what is left of a run, and `gone/TIME ID` brings the first to end to the front.
+`forgotten/ID` holds the tombstone, and the index `gone/TIME ID` orders them by end time.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
 
 KEPT_MOST = 1_000_000
-"""Etcd holds a few gigabytes, and takes nothing more when they are full: the first go beyond."""
+"""Above this number the oldest are deleted early. etcd rejects writes beyond a few gigabytes."""
 
 _TIME_BYTES = 8
 
 
 class _Left(msgspec.Struct, array_like=True, frozen=True):
-    """What `forgotten/ID` holds; a later version may add to it."""
+    """The value of `forgotten/ID`. Later versions may add fields."""
 
     run: bytes
     definition: str
@@ -36,19 +36,19 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Left)
 
 
-def keeping(found: SagaRun, body: bytes, layout: Layout) -> tuple[Put, Put]:
-    """What keeps the id of a run that is deleted."""
-    start, ended_ms = found.start, found.ended_ms or 0
+def keeping(saga_run: SagaRun, body: bytes, layout: Layout) -> tuple[Put, Put]:
+    """Build the writes that store the tombstone of a purged run."""
+    start, ended_ms = saga_run.start, saga_run.ended_ms or 0
     return kept(start.saga, key_of(start.run), start.definition, body, ended_ms, layout)
 
 
 def kept(
     saga: str, run: bytes, definition: str, body: bytes, ended_ms: int, layout: Layout
 ) -> tuple[Put, Put]:
-    """The keys of a forgotten id."""
-    left = _Left(run, definition, body, ended_ms)
+    """Build the writes of a tombstone and its index key."""
+    tombstone = _Left(run, definition, body, ended_ms)
     return (
-        Put(layout.forgotten.key(saga.encode()), _encoder.encode(left)),
+        Put(layout.forgotten.key(saga.encode()), _encoder.encode(tombstone)),
         Put(layout.forgotten_by_age.key(_time(ended_ms) + saga.encode()), b""),
     )
 
@@ -58,23 +58,25 @@ def _time(ended_ms: int) -> bytes:
 
 
 def read(saga: str, value: bytes) -> SagaRun:
-    """The forgotten run that a key tells of."""
-    left = _decoder.decode(value)
-    run = RunId(unpack_transaction(left.run))
-    return SagaRun(SagaStart(saga, run, left.definition, left.body), 0, left.ended_ms)
+    """Decode a tombstone."""
+    tombstone = _decoder.decode(value)
+    run = RunId(unpack_transaction(tombstone.run))
+    return SagaRun(
+        SagaStart(saga, run, tombstone.definition, tombstone.body), 0, tombstone.ended_ms
+    )
 
 
 async def find(store: Store, saga: str) -> SagaRun | None:
-    """The forgotten run whose id this was."""
+    """Return the tombstone with this saga id, if any."""
     (pair,) = await store.read_ones(store.layout.forgotten.key(saga.encode()))
     return None if pair is None else read(saga, pair.value)
 
 
 class IdPurger:
-    """Deletes the kept ids of one open log.
+    """Purger of the tombstones of one open log.
 
     Attributes:
-        added: Upper bound of the ids that this process has added since it last counted them.
+        added: Upper bound of the tombstones that this process has added since it last counted them.
     """
 
     def __init__(self, store: Store) -> None:
@@ -83,7 +85,7 @@ class IdPurger:
         self.added = 0
 
     async def purge(self, limit: int, ended_before_ms: int) -> int:
-        """Delete up to `limit` of the oldest ids that have expired or exceed `KEPT_MOST`."""
+        """Delete up to `limit` of the oldest tombstones that expired or exceed `MAX_TOMBSTONES`."""
         store, index = self._store, self._store.layout.forgotten_by_age
         expired = index.key(_time(ended_before_ms))
         keys = await self._backlog.take(limit, expired)
@@ -100,7 +102,7 @@ class IdPurger:
             )
             for key in keys
         ]
-        count = sum(each.succeeded for each in await store.write_all(steps, adds=False))
+        count = sum(outcome.succeeded for outcome in await store.write_all(steps, adds=False))
         if keys and not count and self._backlog.discard():
             return await self.purge(limit, ended_before_ms)
         return count

@@ -1,4 +1,4 @@
-"""Logs in stores that say nothing of themselves, as ZooKeeper and Consul."""
+"""Base class for logs in stores that report no cluster identity, such as ZooKeeper and Consul."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from syncpoint.coordinator.stores.parts import ChunkedStore
 
 
 class AnyCluster(msgspec.Struct, frozen=True):
-    """Nothing tells a restored one; `syncpoint log restored` is for that."""
+    """An `Origin` that cannot reveal a restore. Operators run `syncpoint log restored` instead."""
 
     cluster: int = 0
     surplus: int = 0
@@ -29,34 +29,36 @@ class AnyCluster(msgspec.Struct, frozen=True):
 
 
 class SilentLog(SharedLog):
-    """A subclass has the client."""
+    """A key-value log whose store has no cluster identity. Subclasses provide the client."""
 
     _collector: OrphanCollector | None = None
 
     async def _make_room(self, store: Store) -> None:
-        keys: object = self._keys
-        if isinstance(keys, ChunkedStore):
-            if self._collector is None or self._collector.keys is not keys:
-                self._collector = OrphanCollector(keys, self._layout)
+        client: object = self._keys
+        if isinstance(client, ChunkedStore):
+            if self._collector is None or self._collector.keys is not client:
+                self._collector = OrphanCollector(client, self._layout)
             await available(self._guard.run(self._collector.collect))
 
-    async def _look(self, keys: Any) -> Origin:
+    async def _look(self, client: Any) -> Origin:
         return AnyCluster()
 
     async def check(self, settings: Settings) -> LogCheck:
-        keys = self._connect()
+        client = self._connect()
         try:
-            await keys.open()
-            servers = await self._look_at_servers(keys)
-            log, inside = await look_inside(keys, self.place, self._layout, settings, AnyCluster())
+            await client.open()
+            servers = await self._look_at_servers(client)
+            log, contents = await look_inside(
+                client, self.place, self._layout, settings, AnyCluster()
+            )
         except (ConfigurationError, LogUnavailable) as error:
-            fix = "mend that, or name another place in the log's URL"
+            fix = "fix that, or use another location in the log's URL"
             return LogCheck(None, [must("place", one_line(error), fix)])
         finally:
-            await keys.close()
+            await client.close()
         return LogCheck(
-            log, [Finding("place", Level.OK, f"{self.place} answers"), *servers, *inside]
+            log, [Finding("place", Level.OK, f"{self.place} answers"), *servers, *contents]
         )
 
-    async def _look_at_servers(self, keys: Any) -> list[Finding]:
+    async def _look_at_servers(self, client: Any) -> list[Finding]:
         raise NotImplementedError

@@ -1,7 +1,7 @@
-"""An open log's keys: one moment read, one step written, and what stands in the way of either.
+"""Snapshot reads and conditional writes on the keys of an open log.
 
-Every step that writes also compares the key with the log's identity. It changes when the log is
-made anew, or has been restored from a backup: whoever had it open before then writes nothing more.
+Every write also compares the key that holds the log's identity. That key changes when the log is
+recreated or restored from a backup, which fences every process that had it open.
 """
 
 from __future__ import annotations
@@ -31,59 +31,63 @@ _Result = TypeVar("_Result")
 
 
 class HasPassed(Exception):
-    """The horizon is above an id that was to be written."""
+    """The horizon is above a transaction id that was to be written."""
 
 
 class Store:
-    """The keys of one open log. Every method raises `LogUnavailable` when there is no answer."""
+    """Access to the keys of one open log. Every request can raise `LogUnavailable`."""
 
-    def __init__(self, keys: KeyStore, layout: Layout, identity: LogIdentity, opened: Pair) -> None:
+    def __init__(
+        self, client: KeyStore, layout: Layout, identity: LogIdentity, identity_pair: Pair
+    ) -> None:
         self.layout = layout
         self.identity = identity
-        self.limits = keys.limits
-        self._keys = keys
-        self._opened = opened
-        self._same_log = is_unchanged(layout.identity, opened)
+        self.limits = client.limits
+        self._keys = client
+        self._opened = identity_pair
+        self._same_log = is_unchanged(layout.identity, identity_pair)
         self._passed_over: set[bytes] = set()
 
-    async def read(self, *wanted: Get) -> tuple[Found, ...]:
-        """What all of them find at the same moment."""
-        done = await available(self._keys.perform(Conditional(then=wanted)))
-        return tuple(each for each in done.answers if isinstance(each, Found))
+    async def read(self, *gets: Get) -> tuple[Found, ...]:
+        """Perform several reads on one snapshot."""
+        outcome = await available(self._keys.perform(Conditional(then=gets)))
+        return tuple(result for result in outcome.answers if isinstance(result, Found))
 
     async def read_ones(self, *keys: bytes) -> list[Pair | None]:
-        """What stands under each of them at the same moment."""
-        found = await self.read(*(Get(key) for key in keys))
-        return [each.pairs[0] if each.pairs else None for each in found]
+        """Read single keys on one snapshot. The result has None for each missing key."""
+        results = await self.read(*(Get(key) for key in keys))
+        return [result.pairs[0] if result.pairs else None for result in results]
 
     async def write(self, *steps: Conditional, adds: bool = True) -> tuple[Performed, ...]:
-        """Several steps in one, each deciding for itself. What only deletes does not `add`.
+        """Perform several independent conditional writes in one request.
 
-        After a lost answer a step is taken a second time: it has to bear that.
+        Pass `adds=False` if they only delete. A request is repeated after a lost response, so each
+        write must be idempotent.
         """
         return await available(self._write(self._keys.perform, steps, adds=adds))
 
     async def write_all(
         self, steps: Sequence[Conditional], *, adds: bool = True
     ) -> list[Performed]:
-        """Any number of steps, as many at a time as a server takes."""
-        done: list[Performed] = []
-        for part in self.limits.parts(steps):
-            done += await self.write(*part, adds=adds)
-        return done
+        """Perform any number of conditional writes, in batches that fit the server's limits."""
+        outcomes: list[Performed] = []
+        for batch in self.limits.parts(steps):
+            outcomes += await self.write(*batch, adds=adds)
+        return outcomes
 
     async def write_once(
         self, steps: Sequence[Operation], *, oldest: bytes
     ) -> tuple[Performed, ...]:
-        """As `write`, without trying again; raises `ConfigurationError` too, for a person to mend.
+        """Like `write`, but without retries.
 
-        Nothing is done if the horizon has passed the id `oldest`, and `HasPassed` is raised.
+        Raises:
+            HorizonPassed: The horizon is above the id `oldest`, so nothing was written.
+            ConfigurationError: The log was replaced, or has another problem that needs an operator.
         """
         return await self._write(self._keys.perform_once, steps, oldest=oldest)
 
     def guards(self, oldest: bytes) -> tuple[Compare, ...]:
-        """What holds of every new record: the log is the one that was opened, and the id not below
-        its horizon."""
+        """Return the conditions for new records: same log, and `oldest` not below the horizon."""
         return self._same_log, is_at_most(self.layout.horizon, oldest)
 
     async def _write(
@@ -96,10 +100,10 @@ class Store:
     ) -> tuple[Performed, ...]:
         conditions = (self._same_log,) if oldest is None else self.guards(oldest)
         guarded = Conditional(conditions, tuple(steps), (Get(self.layout.identity),))
-        done = await perform(guarded, adds=adds)
-        if done.succeeded:
-            return tuple(each for each in done.answers if isinstance(each, Performed))
-        (identity,) = (each for each in done.answers if isinstance(each, Found))
+        outcome = await perform(guarded, adds=adds)
+        if outcome.succeeded:
+            return tuple(result for result in outcome.answers if isinstance(result, Performed))
+        (identity,) = (result for result in outcome.answers if isinstance(result, Found))
         if identity.pairs and identity.pairs[0].modified == self._opened.modified:
             raise HasPassed
         raise ConfigurationError(
@@ -107,17 +111,20 @@ class Store:
             "restart this process"
         )
 
-    def pass_over(self, key: bytes, why: str) -> None:
-        """Say once why a key is left out of what is read, as if it were not there."""
+    def pass_over(self, key: bytes, reason: str) -> None:
+        """Log, once per key, that an invalid key is ignored."""
         if key not in self._passed_over:
             self._passed_over.add(key)
             name = key.decode(errors="replace")
-            log_event(logger, logging.WARNING, "passed-over", "passed over: %s", why, key=name)
+            log_event(logger, logging.WARNING, "passed-over", "skipped: %s", reason, key=name)
 
 
-async def available(work: Awaitable[_Result]) -> _Result:
-    """To who uses an open log it makes no difference why it does not answer."""
+async def available(request: Awaitable[_Result]) -> _Result:
+    """Await a request, converting `ConfigurationError` to `LogUnavailable`.
+
+    Users of an open log treat all failures alike.
+    """
     try:
-        return await work
+        return await request
     except ConfigurationError as error:
         raise LogUnavailable(str(error)) from error

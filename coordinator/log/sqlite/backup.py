@@ -1,7 +1,7 @@
-"""`syncpoint log backup`: a consistent copy of a log's file, beside the processes that use it.
+"""`syncpoint log backup`: a consistent copy of a log file while it is in use.
 
-All pages are read in one read transaction, which holds up no writer. While it lasts the write-ahead
-log cannot be emptied, and a process that opens the log waits for it, up to SQLite's timeout.
+All pages are read in one read transaction, which blocks no writer. Meanwhile the write-ahead log
+cannot be truncated, and a process that opens the log waits up to SQLite's busy timeout.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ from syncpoint.coordinator.runtime.files import make_durable
 
 
 def back_up(path: Path, target: Path, *, force: bool, progress: Progress) -> Contents:
-    """Copy the log at `path` to `target`, which appears whole and synced, or not at all.
+    """Copy the log at `path` to `target`, atomically and durably.
 
-    An existing file is replaced only with `force`, anything else that is there never; what a
-    symbolic link leads to is written. Raises `ConfigurationError` naming the file and the fix, and
-    `LogUnavailable`; then, as after any exception of `progress`, nothing is left.
+    An existing regular file is replaced only with `force`, and any other kind of file never. A
+    symbolic link is followed. After any error, including one from `progress`, no file is left
+    behind.
+
+    Raises:
+        ConfigurationError: The log or the target cannot be used.
+        LogUnavailable: The log's file lock could not be acquired.
     """
     if not path.exists():
         raise ConfigurationError(f"there is no decision log at {path}: there is nothing to back up")
@@ -48,7 +52,7 @@ def back_up(path: Path, target: Path, *, force: bool, progress: Progress) -> Con
     with temporary_beside(target) as temporary:
         with _reading(path) as source, told(str(target)):
             copy(source, temporary, progress)
-        found = _checked(temporary, path)
+        summary = _checked(temporary, path)
         with told(str(target)):
             make_durable(temporary)
             if force:
@@ -56,7 +60,7 @@ def back_up(path: Path, target: Path, *, force: bool, progress: Progress) -> Con
             else:
                 os.link(temporary, target)  # unlike a rename it never replaces a file
             make_durable(target.parent)
-    return found
+    return summary
 
 
 def _check_target(path: Path, target: Path, force: bool) -> None:
@@ -66,8 +70,8 @@ def _check_target(path: Path, target: Path, force: bool) -> None:
         raise ConfigurationError(f"{target} is a directory: add a file's name to it")
     if target.exists() and not target.is_file():
         raise ConfigurationError(f"{target} is a device, a pipe or a socket: name a file")
-    own = {f"{path}{end}" for end in ("", ".lock", ".members", *BESIDE)}
-    if os.path.realpath(target) in own:
+    log_files = {f"{path}{suffix}" for suffix in ("", ".lock", ".members", *BESIDE)}
+    if os.path.realpath(target) in log_files:
         raise ConfigurationError(f"{target} belongs to the log itself: name another file")
     if target.exists() and not force:
         raise ConfigurationError(f"{target} exists: name another file, or replace it with --force")
@@ -75,10 +79,11 @@ def _check_target(path: Path, target: Path, force: bool) -> None:
 
 @contextmanager
 def _reading(path: Path) -> Iterator[apsw.Connection]:
-    """The log as it stands at this moment, whatever is written meanwhile."""
+    """Yield a connection with a read transaction on the log."""
     connection: apsw.Connection | None = None
     try:
-        # The first and the last to have a file open write to it: they need the lock for that.
+        # Opening the first connection and closing the last one write to the file, so both need the
+        # lock.
         with locked(path):
             connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
             connection.set_busy_timeout(BUSY_TIMEOUT_MS)
@@ -86,8 +91,8 @@ def _reading(path: Path) -> Iterator[apsw.Connection]:
             contents(connection, path)
         yield connection
     except apsw.Error as error:
-        number = 0 if connection is None else connection.system_errno
-        raise explained(error, number, path) from error
+        system_errno = 0 if connection is None else connection.system_errno
+        raise explained(error, system_errno, path) from error
     finally:
         if connection is not None:
             _close(connection, path)
@@ -104,9 +109,9 @@ def _close(connection: apsw.Connection, path: Path) -> None:
 def _checked(copied: Path, path: Path) -> Contents:
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READONLY)
     try:
-        found = damage(connection)
-        if found:
-            raise damaged(path, found)
+        corruption = damage(connection)
+        if corruption:
+            raise damaged(path, corruption)
         return contents(connection, path)
     finally:
         connection.close(True)

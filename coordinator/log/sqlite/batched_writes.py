@@ -1,9 +1,9 @@
-"""What many callers write at the same time, in one statement for each table.
+"""Multi-row statements that combine concurrent writes, one statement per table.
 
-Each statement hands the interpreter to another thread and gets it back, which on a busy one costs
-more than the statement. So everything is written here as if nothing could be in its way, in one log
-transaction; where something is, `Store` looks at each by itself. The event loop makes the rows
-ready, since what runs seldom, as the writer's thread does, runs slowly.
+Each statement releases and reacquires the GIL, which in a busy process costs more than the
+statement. A batch is therefore written optimistically in one transaction. On a conflict,
+`SQLiteStore` runs each operation individually. The event loop prepares the rows, because code runs
+slowly in a thread that is rarely scheduled, like the writer.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from syncpoint.coordinator.log.sqlite.store import Store
 
 ROWS_MOST = 32
-"""In one statement; SQLite keeps each of these texts prepared."""
+"""Maximum rows per statement. SQLite caches a prepared statement for each row count."""
 
 Values = Sequence[str | bytes | int | None]
 Statement = tuple[str, Values, int]
-"""A text, its values, and how many rows it is to change."""
+"""SQL text, its parameters, and the number of rows that it must change."""
 _Row = TypeVar("_Row", bound=Values)
 
 
 class Start(msgspec.Struct, frozen=True):
-    """`Journal.start_saga`, to be called with the store or written together with others."""
+    """A `Journal.start_saga` request, which is called with the store or written in bulk."""
 
     start: SagaStart
     first: bytes | None
@@ -43,7 +43,7 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """The same of `Journal.append`; `run` as it is stored."""
+    """A `Journal.append` request. `run` is the packed run id."""
 
     run: bytes
     number: int
@@ -55,7 +55,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class LastAnswer(msgspec.Struct, frozen=True):
-    """The same of `Log.record_answer`; `key` as the transaction's id is stored."""
+    """A `Log.record_answer` request. `key` is the packed transaction id."""
 
     key: bytes
     verdict: Verdict
@@ -65,7 +65,7 @@ class LastAnswer(msgspec.Struct, frozen=True):
 
 
 class Exchange(msgspec.Struct, frozen=True):
-    """The same of `Log.exchange`."""
+    """A `Log.exchange` request."""
 
     name: str
     past: str
@@ -76,74 +76,75 @@ class Exchange(msgspec.Struct, frozen=True):
 
 
 class Rows(msgspec.Struct, frozen=True):
-    """What a batch writes, and what each of its callers is answered when all of it stands."""
+    """The statements of a batch, and the result of each job if all statements succeed."""
 
     statements: Sequence[Statement]
     answers: Sequence[object]
 
 
-def together(works: Sequence[object]) -> Rows | None:
-    """What they write; None if one of them is no write of those that are known here."""
+def together(operations: Sequence[object]) -> Rows | None:
+    """Combine operations into multi-row statements, or return None if one is not supported."""
     rows: dict[str, list[Values]] = {}
-    answers: list[object] = []
-    for work in works:
-        if isinstance(work, Insertion) and not (work.sagas or work.locks):
-            _add_record(rows, work)
-            answers.append(None)
-        elif isinstance(work, Entry):
-            answers.append(_add_entry(rows, work))
-        elif isinstance(work, Start):
-            answers.append(_add_start(rows, work))
-        elif isinstance(work, LastAnswer) and work.verdict is Verdict.COMMIT:
-            rows.setdefault("answer", []).append((work.key,))
-            answers.append(work.verdict)
-        elif isinstance(work, Exchange) and work.expected is not None:
-            rows.setdefault("past", []).append((work.name, work.past, work.expected))
-            answers.append(work.past)
+    results: list[object] = []
+    for operation in operations:
+        if isinstance(operation, Insertion) and not (operation.sagas or operation.locks):
+            _add_record(rows, operation)
+            results.append(None)
+        elif isinstance(operation, Entry):
+            results.append(_add_entry(rows, operation))
+        elif isinstance(operation, Start):
+            results.append(_add_start(rows, operation))
+        elif isinstance(operation, LastAnswer) and operation.verdict is Verdict.COMMIT:
+            rows.setdefault("answer", []).append((operation.key,))
+            results.append(operation.verdict)
+        elif isinstance(operation, Exchange) and operation.expected is not None:
+            rows.setdefault("past", []).append((operation.name, operation.past, operation.expected))
+            results.append(operation.past)
         else:
             return None
     statements = [
-        _statement(texts, part)
+        _statement(texts, chunk)
         for table, texts in STATEMENTS.items()
         if table in rows
-        for part in _parts(rows[table])
+        for chunk in _parts(rows[table])
     ]
-    return Rows(statements, answers)
+    return Rows(statements, results)
 
 
 class Together:
-    """Writes through one connection, whose use no other process has meanwhile."""
+    """Executor of multi-row statements. The caller must hold the log's file lock."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._cursor = connection.cursor()
 
-    def write(self, rows: Rows) -> bool:
-        """Whether all of them were written; else each caller's work is to be looked at by itself.
+    def write(self, plan: Rows) -> bool:
+        """Execute a plan, and return False if its operations must be run individually instead.
 
-        That is so where anything stands already, is below the horizon or out of turn. Nothing was
-        written then, but for one case: of a batch of entries alone, of answers or of pasts, those
-        in nobody's way may stand, which is what whoever writes them again is told.
+        That happens if a row exists, is below the horizon or is out of sequence. Nothing is written
+        then, except in a batch of only entries, only last resource outcomes or only metadata. There
+        the rows without a conflict may be stored, and running them again returns those stored
+        values.
         """
-        if len(rows.statements) == 1:  # a transaction of its own
-            return self._all_done(rows.statements)
+        if len(plan.statements) == 1:  # a single statement is its own transaction
+            return self._all_done(plan.statements)
         self._cursor.execute("SAVEPOINT together")
-        done = self._all_done(rows.statements)
-        if not done:
+        succeeded = self._all_done(plan.statements)
+        if not succeeded:
             self._cursor.execute("ROLLBACK TO together")
         self._cursor.execute("RELEASE together")
-        return done
+        return succeeded
 
     def finish(self, ended: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Mark the branches of these transactions as ended, where they are all that was left.
+        """Mark transactions as finished where the given branches are all their pending ones.
 
-        Returns those among which there are others: each is to be looked at by itself.
+        Returns the chunks that did not match completely, whose items must be handled individually.
         """
-        left: list[tuple[bytes, bytes]] = []
-        for part in _parts(ended):
-            if not self._execute(*_statement(FINISH, part)):
-                left += part
-        return left
+        unmatched: list[tuple[bytes, bytes]] = []
+        for chunk in _parts(ended):
+            if not self._execute(*_statement(FINISH, chunk)):
+                unmatched += chunk
+        return unmatched
 
     def _all_done(self, statements: Sequence[Statement]) -> bool:
         try:
@@ -160,29 +161,29 @@ def _statement(texts: Sequence[str], rows: Sequence[Values]) -> Statement:
     return texts[len(rows)], [value for row in rows for value in row], len(rows)
 
 
-def _add_record(rows: dict[str, list[Values]], new: Insertion) -> None:
-    rows.setdefault("record", []).append(new.row)
-    for claim in dict.fromkeys(new.claims):
-        taken = (claim.space, claim.key, new.id, new.attachment)
-        rows.setdefault("claim", []).append(taken)
+def _add_record(rows: dict[str, list[Values]], encoded: Insertion) -> None:
+    rows.setdefault("record", []).append(encoded.row)
+    for claim in dict.fromkeys(encoded.claims):
+        row = (claim.space, claim.key, encoded.id, encoded.attachment)
+        rows.setdefault("claim", []).append(row)
 
 
-def _add_start(rows: dict[str, list[Values]], new: Start) -> SagaRun:
-    run = pack_run(new.start.run)
-    ended_ms = None if new.first is None else new.ended_ms
-    saga = (run, new.start.saga, new.start.definition, new.start.body, ended_ms)
+def _add_start(rows: dict[str, list[Values]], operation: Start) -> SagaRun:
+    run = pack_run(operation.start.run)
+    ended_ms = None if operation.first is None else operation.ended_ms
+    saga = (run, operation.start.saga, operation.start.definition, operation.start.body, ended_ms)
     rows.setdefault("saga", []).append(saga)
-    if new.first is None:
-        return SagaRun(new.start)
-    rows.setdefault("first entry", []).append((run, new.first))
-    return SagaRun(new.start, 1, ended_ms)
+    if operation.first is None:
+        return SagaRun(operation.start)
+    rows.setdefault("first entry", []).append((run, operation.first))
+    return SagaRun(operation.start, 1, ended_ms)
 
 
-def _add_entry(rows: dict[str, list[Values]], new: Entry) -> bytes:
-    rows.setdefault("entry", []).append((new.run, new.number, new.entry))
-    if new.ended_ms is not None:
-        rows.setdefault("end", []).append((new.run, new.ended_ms))
-    return new.entry
+def _add_entry(rows: dict[str, list[Values]], operation: Entry) -> bytes:
+    rows.setdefault("entry", []).append((operation.run, operation.number, operation.entry))
+    if operation.ended_ms is not None:
+        rows.setdefault("end", []).append((operation.run, operation.ended_ms))
+    return operation.entry
 
 
 def _parts(rows: Sequence[_Row]) -> list[Sequence[_Row]]:
@@ -190,14 +191,15 @@ def _parts(rows: Sequence[_Row]) -> list[Sequence[_Row]]:
 
 
 def _texts(text: str, columns: int) -> list[str]:
-    """The statement for every number of rows."""
+    """Return the statement text for each possible number of rows."""
     row = f"({', '.join('?' * columns)})"
     return [text.format(", ".join([row] * number)) for number in range(ROWS_MOST + 1)]
 
 
 STATEMENTS = {
     "record": _texts(
-        # All or none, since alone it is a transaction of its own: what stood would not be ours.
+        # All or nothing, since this may autocommit: on a rerun, a stored row would look like
+        # another proposal's.
         "WITH new AS (VALUES {}) INSERT INTO record SELECT * FROM new "
         "WHERE (SELECT min(column1) FROM new) >= (SELECT horizon FROM log)",
         columns=5,
@@ -233,7 +235,7 @@ STATEMENTS = {
         columns=2,
     ),
 }
-"""By table, in the order in which they are written: an entry needs its saga."""
+"""Statement texts by table, in execution order: a saga must be inserted before its entries."""
 
 FINISH = _texts(
     "UPDATE record SET unmarked = x'', unfinished = unfinished AND answer IS 'awaited' "

@@ -1,6 +1,6 @@
-"""Takes what is asked of a log on one event loop, and hands it to the writer's thread.
+"""Batching of one event loop's requests for the SQLite writer thread.
 
-One batch is on its way at a time, and what is asked meanwhile goes with the next one.
+One batch is in flight at a time. Requests that arrive meanwhile form the next one.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from syncpoint.coordinator.log.sqlite.jobs import Batch, Job, Work, refused, set
 from syncpoint.coordinator.log.sqlite.writer import Writer
 
 JOBS_MOST = 1_000
-"""In one transaction of the file."""
+"""Maximum number of jobs in one SQLite transaction."""
 
 
 class Batcher:
-    """Made on the event loop whose callers it serves."""
+    """Collector of requests into batches. Bound to the event loop on which it was created."""
 
     def __init__(self, writer: Writer) -> None:
         self.writer = writer
@@ -30,24 +30,25 @@ class Batcher:
         self._idle.set()
 
     def ask(
-        self, work: Work, *, writes: bool, read: Callable[[Any], Any] | None = None
+        self, operation: Work, *, writes: bool, read: Callable[[Any], Any] | None = None
     ) -> asyncio.Future[Any]:
-        """A future with the outcome, as `read` reads it. It may be cancelled: the work is done.
+        """Queue an operation and return a future of its outcome, passed through `convert`.
 
-        First come, first served, so that what is read has all that was written before.
+        Cancelling the future does not cancel the operation. The queue is FIFO, so a read sees all
+        earlier writes.
         """
-        refusal = self.writer.refusal()
-        if refusal is not None:
-            return refused(refusal)
+        error = self.writer.refusal()
+        if error is not None:
+            return refused(error)
         future: asyncio.Future[Any] = self.loop.create_future()
-        self._waiting.append(Job(future, work, writes, read))
+        self._waiting.append(Job(future, operation, writes, read))
         if self._idle.is_set():
             self._idle.clear()
             self._delay.wait(self._leave)
         return future
 
     async def until_idle(self) -> None:
-        """All that was asked has its answer."""
+        """Wait until every submitted operation has completed."""
         await self._idle.wait()
 
     def _leave(self) -> None:

@@ -1,7 +1,7 @@
-"""Copies of a log's file: made page by page, checked, and whole under their name or not there.
+"""Helpers that copy a log file page by page, verify the copy, and publish it atomically.
 
-Only SQLite reads a log, also to copy it. A copy by other means misses what is in the write-ahead
-log, and when it closes the file the process loses SQLite's locks on it.
+Only SQLite may read a log, even to copy it. Any other copy misses the write-ahead log, and closing
+the file would drop the process's SQLite locks.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ LOCK_TIMEOUT_SECONDS = 5.0
 PAGES_AT_ONCE = 1_000
 
 Progress = Callable[[int, int], None]
-"""Told how many pages of how many are copied."""
+"""Callback that receives the number of copied pages and the total."""
 
 BESIDE = ("-wal", "-journal", "-shm")
-"""How the names of the files end that SQLite keeps beside a file in use."""
+"""Suffixes of the auxiliary files that SQLite keeps next to an open database."""
 
 
 class Contents(msgspec.Struct, frozen=True):
-    """What is in a log's file.
+    """Summary of the contents of a log file.
 
-    `unfinished` counts the records whose branches have not all ended, `newest_ms` is the time in
-    the latest id that it knows of.
+    Attributes:
+        unfinished: The number of records with incomplete branches.
+        newest_ms: The time of the newest id, including the horizon.
     """
 
     log: LogId
@@ -47,7 +48,7 @@ class Contents(msgspec.Struct, frozen=True):
 
 
 def contents(connection: apsw.Connection, path: Path) -> Contents:
-    """Raises `ConfigurationError`, naming `path`, for what is no log that this program reads."""
+    """Summarize a log file. Raises `ConfigurationError` if this release cannot read it."""
     version = version_of(connection, path)
     if version == 0:
         raise ConfigurationError(f"{path} is empty and holds no decision log: name another file")
@@ -61,7 +62,7 @@ def contents(connection: apsw.Connection, path: Path) -> Contents:
 
 
 def is_foreign(connection: apsw.Connection) -> bool:
-    """Whether the file is a database of another program."""
+    """Return whether the file is another application's database."""
     if connection.pragma("application_id") == schema.APPLICATION_ID:
         return False
     return bool(connection.execute("SELECT count(*) FROM sqlite_schema").get)
@@ -69,9 +70,9 @@ def is_foreign(connection: apsw.Connection) -> bool:
 
 @contextmanager
 def locked(path: Path) -> Iterator[FileLock]:
-    """The lock of the log at `path`, which keeps every process of ours from opening or writing it.
+    """Hold the log's file lock, which keeps other Syncpoint processes from opening or writing it.
 
-    Raises `LogUnavailable` when another process keeps it for too long.
+    Raises `LogUnavailable` if another process holds it for too long.
     """
     with told(f"the lock {path}.lock"):
         lock = FileLock(path.with_name(path.name + ".lock"))
@@ -84,7 +85,7 @@ def locked(path: Path) -> Iterator[FileLock]:
 
 @contextmanager
 def temporary_beside(path: Path) -> Iterator[Path]:
-    """A new file for its owner alone, to be renamed to `path`; gone at the end if it was not."""
+    """Yield a new private file next to `path`, and delete it on exit unless it was renamed."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
     with told(str(path)):
         os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
@@ -95,14 +96,17 @@ def temporary_beside(path: Path) -> Iterator[Path]:
 
 
 def copy(source: apsw.Connection, target: Path, progress: Progress) -> None:
-    """Copy all pages as one read of `source` sees them. The copy is one file, without a journal.
+    """Copy a snapshot of `source` to a single file without a journal.
 
-    Raises `apsw.Error` for what is wrong with the source, `OSError` for a disk that is full. An
-    exception of `progress` ends it.
+    An exception from `progress` aborts the copy.
+
+    Raises:
+        apsw.Error: The source cannot be read.
+        OSError: The disk is full.
     """
     connection = apsw.Connection(os.fspath(target), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        # Whoever made the file removes it after any error, and syncs it at the end.
+        # The caller deletes the file after any error, and syncs it at the end.
         for setting in ("journal_mode = OFF", "synchronous = OFF"):
             connection.execute(f"PRAGMA {setting}")
         with connection.backup("main", source, "main") as backup:
@@ -118,24 +122,24 @@ def copy(source: apsw.Connection, target: Path, progress: Progress) -> None:
 
 
 def damage(connection: apsw.Connection) -> str:
-    """How pages, tables and indexes contradict each other; empty if they do not."""
-    found = connection.pragma("integrity_check", 1)
-    return "" if found == "ok" else str(found)
+    """Return the first problem that `PRAGMA integrity_check` finds, or an empty string."""
+    result = connection.pragma("integrity_check", 1)
+    return "" if result == "ok" else str(result)
 
 
-def remove(path: Path, *ends: str) -> None:
-    """Remove the files whose names are that of `path` and one of the ends, as far as there are."""
-    for end in ends:
-        path.with_name(path.name + end).unlink(missing_ok=True)
+def remove(path: Path, *suffixes: str) -> None:
+    """Delete the files named `path` plus each suffix, if they exist."""
+    for suffix in suffixes:
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
 @contextmanager
-def told(what: str) -> Iterator[None]:
-    """Turn an `OSError` into a `ConfigurationError` about `what`."""
+def told(subject: str) -> Iterator[None]:
+    """Convert an `OSError` into a `ConfigurationError` about `subject`."""
     try:
         yield
     except OSError as error:
         raise ConfigurationError(
-            f"{what} cannot be written: {error.strerror or error}; mend that, or choose another "
-            "place"
+            f"{subject} cannot be written: {error.strerror or error}; fix that, or choose another "
+            "location"
         ) from error

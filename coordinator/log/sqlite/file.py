@@ -1,8 +1,8 @@
-"""The file of an SQLite log: its checks, its upgrade, and the one border for SQLite's errors.
+"""Opening, validating and upgrading the file of an SQLite log, and classifying SQLite's errors.
 
-`open_file` either returns a connection to a file that is certainly ours, sound and durable, or
-raises `ConfigurationError` naming the file, what is wrong and how to mend it; a file that is not
-ours is never written to. It has to be called under the lock that every writer of the file holds.
+`open_file` returns a connection to a valid, durable Syncpoint log, or raises `ConfigurationError`
+that names the file, the problem and the fix. It never writes to another application's file. The
+caller must hold the log's file lock.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ BUSY_TIMEOUT_MS = 5_000
 PREPARED_STATEMENTS_MAX = 256
 
 QUICK_CHECK_BYTES_MAX = 16 * 1024 * 1024
-"""A file up to this size is checked whole when it is opened, which takes a tenth of a second. A
-larger one would keep other processes waiting; its damage shows when a page is read."""
+"""Files up to this size are fully checked on opening, which takes 0.1 s. Checking a larger one
+would block other processes, so its corruption is detected when a page is read.
+"""
 
 INDEXED_PAGES_MAX = 16_384
-"""A file of 0.1.0 gets the index that it lacks when it is opened, if up to 64 MB of it are in use.
-In a larger one that would keep other processes waiting."""
+"""A 0.1.0 file with up to this many used pages (64 MB) gets its missing index on opening. Indexing
+a larger one would block other processes.
+"""
 
 _DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _LOST_AFTER_FSYNC = frozenset({apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC})
@@ -46,12 +48,12 @@ ON_A_DISK = (
 
 
 def on_network(kind: str) -> str:
-    """What is wrong with a file in a file system of this kind."""
+    """Describe the risk of a network file system, for use in a message."""
     return f"on a network file system ({kind}), where neither locks nor fsync can be relied on"
 
 
 def perhaps_on_network(kind: str) -> str:
-    """The same where nobody can tell."""
+    """Describe the risk of an unrecognized FUSE file system, for use in a message."""
     return (
         f"on a file system that another program serves ({kind}): if that is on a network, neither "
         "locks nor fsync can be relied on, and decisions may be lost"
@@ -59,10 +61,10 @@ def perhaps_on_network(kind: str) -> str:
 
 
 def check_place(path: Path) -> None:
-    """Refuse a place where no log can be kept, before anything is created there."""
+    """Raise `ConfigurationError` if the path cannot hold a log. Creates nothing."""
     directory = path.parent
     if not directory.is_dir():
-        raise refuse(path, f"there is no directory {directory}", "create it, or mend the path")
+        raise refuse(path, f"there is no directory {directory}", "create it, or correct the path")
     if path.is_dir():
         raise refuse(path, "it is a directory", "add the name of a file to the path")
     kind = network_file_system(path)
@@ -71,9 +73,9 @@ def check_place(path: Path) -> None:
 
 
 def open_file(path: Path, noted: str = "") -> tuple[apsw.Connection, LogIdentity]:
-    """Open the log, creating it if there is none. To be called under the file's lock.
+    """Open or create the log. The caller must hold the file lock.
 
-    `noted` is what was noted beside it, by which an older copy in its place is known.
+    `noted` is the note from the lock file, which reveals a stale copy of the log.
     """
     created = _create(path)
     connection: apsw.Connection | None = None
@@ -88,12 +90,12 @@ def open_file(path: Path, noted: str = "") -> tuple[apsw.Connection, LogIdentity
         if is_older_copy(identity.id, horizon, applicable_note(path, noted)):
             raise refuse(path, OLDER_COPY, restore_older_copy(path))
     except BaseException as error:
-        number = 0
+        system_errno = 0
         if connection is not None:
-            number = connection.system_errno
+            system_errno = connection.system_errno
             close_without_checkpoint(connection)
         if isinstance(error, apsw.Error):
-            raise explained(error, number, path) from error
+            raise explained(error, system_errno, path) from error
         raise
     if created:
         make_durable(path.parent)
@@ -108,7 +110,7 @@ OLDER_COPY = (
 
 
 def restore_older_copy(path: Path) -> str:
-    """What to type, so that nothing is decided anew."""
+    """Return the commands that restore a stale copy without allowing decisions to be remade."""
     return (
         f"end all its processes; if the newer file is lost, `mv {path} {path}.older`, then "
         f"`syncpoint log restore {path}.older`"
@@ -116,7 +118,7 @@ def restore_older_copy(path: Path) -> str:
 
 
 def note_of(log: LogId, horizon: TransactionId) -> str:
-    """What is noted beside a log. All notes have one length."""
+    """Format the note for the lock file. All such notes have the same length."""
     return f"{log} {horizon}\n"
 
 
@@ -135,7 +137,7 @@ def applicable_note(path: Path, noted: str) -> str:
 
 
 def is_older_copy(log: LogId, horizon: TransactionId, noted: str) -> bool:
-    """Whether this log had a higher horizon before: that never falls, and a restore raises it."""
+    """Return whether the note has a higher horizon for this log, which proves a stale copy."""
     known, _, highest = noted.strip().partition(" ")
     return known == log and highest > horizon
 
@@ -146,13 +148,13 @@ def close_without_checkpoint(connection: apsw.Connection) -> None:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         connection.close(True)
     except apsw.Error:
-        pass  # it wrote nothing, and its descriptors go with the process
+        pass  # nothing was written, and the descriptors are closed at exit
 
 
 def is_disk_full(error: apsw.Error, system_errno: int) -> bool:
-    """Whether there was no space: then nothing was written, and later there may be space.
+    """Return whether the error is a lack of disk space, which a later retry may overcome.
 
-    A failed fsync never counts: what it lost cannot be known, whatever the reason was.
+    A failed fsync never counts, whatever its cause, because the data that it lost is unknown.
     """
     if isinstance(error, apsw.FullError):
         return True
@@ -164,16 +166,17 @@ def is_disk_full(error: apsw.Error, system_errno: int) -> bool:
 
 
 def is_definite(error: apsw.Error) -> bool:
-    """Whether a full disk has kept a transaction from being committed, and so it never will be.
+    """Return whether a disk-full error proves that the transaction did not commit.
 
-    Its last page is what commits it. That could be written, and what SQLite keeps beside it not.
+    The transaction's last page commits it. That page may be written even though a write to SQLite's
+    auxiliary files then fails.
     """
     is_write = getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_WRITE
     return is_write or isinstance(error, apsw.FullError)
 
 
 def is_fatal(error: apsw.Error, system_errno: int) -> bool:
-    """Whether nothing that this process reads from the file can be believed any more."""
+    """Return whether the error means that this process can no longer trust the file."""
     if isinstance(error, apsw.CorruptError | apsw.NotADBError):
         return True
     return isinstance(error, apsw.IOError) and not is_disk_full(error, system_errno)
@@ -186,9 +189,9 @@ def _create(path: Path) -> bool:
         return False
     except OSError as error:
         raise refuse(
-            path, f"it cannot be created: {error.strerror}", "mend that, or choose another path"
+            path, f"it cannot be created: {error.strerror}", "fix that, or choose another path"
         ) from error
-    # No connection of this process has the new file open, so closing drops nobody's locks.
+    # No connection of this process has the new file open, so closing it drops no locks.
     os.close(descriptor)
     return True
 
@@ -196,22 +199,22 @@ def _create(path: Path) -> bool:
 def _prepare(connection: apsw.Connection, path: Path) -> LogIdentity:
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)
     if connection.readonly("main"):
-        raise refuse(path, "it can only be read", "give this user the right to write it")
+        raise refuse(path, "it can only be read", "give this user permission to write it")
     version = version_of(connection, path)
     if connection.pragma("journal_mode", "wal") != "wal":
         raise refuse(path, "its file system allows no write-ahead log", "put it on a local disk")
     # fullfsync is for macOS, whose fsync does not reach the disk.
     for setting in ("synchronous = FULL", "fullfsync = ON", "trusted_schema = OFF"):
         connection.execute(f"PRAGMA {setting}")
-    # Checkpoints are made by the writer, which must see their errors: SQLite's own ignores them.
+    # The writer runs checkpoints itself, because automatic ones ignore errors.
     connection.wal_autocheckpoint(0)
     if version == 0:
         _create_tables(connection)
     _checkpoint_whole(connection, path)
     if path.stat().st_size <= QUICK_CHECK_BYTES_MAX:
-        found = connection.pragma("quick_check", 1)
-        if found != "ok":
-            raise damaged(path, str(found))
+        result = connection.pragma("quick_check", 1)
+        if result != "ok":
+            raise damaged(path, str(result))
     connection.execute(schema.BESIDE)
     if not connection.table_exists("main", "saga_id"):
         connection.execute(f"BEGIN IMMEDIATE; {schema.IDS} COMMIT")
@@ -221,7 +224,7 @@ def _prepare(connection: apsw.Connection, path: Path) -> LogIdentity:
 
 
 def identity_of(connection: apsw.Connection, path: Path) -> LogIdentity:
-    """Raises `ConfigurationError` when the one row that everything else rests on is damaged."""
+    """Read the log's identity. Raises `ConfigurationError` if its row is damaged."""
     row = connection.execute("SELECT id, created_ms, horizon FROM log").get
     if row is None:
         raise damaged(path, "the row that holds the log's id is missing")
@@ -237,9 +240,9 @@ def identity_of(connection: apsw.Connection, path: Path) -> LogIdentity:
 
 
 def version_of(connection: apsw.Connection, path: Path) -> int:
-    """The version of the file's tables, 0 if it is empty; raises if it is no log that we can read.
+    """Return the schema version, or 0 for an empty file. Writes nothing.
 
-    Nothing is written: what is not ours stays as it is.
+    Raises `ConfigurationError` if the file is not a log that this release can read.
     """
     application = connection.pragma("application_id")
     version: int = connection.pragma("user_version")
@@ -271,7 +274,7 @@ def version_of(connection: apsw.Connection, path: Path) -> int:
 
 
 def _create_tables(connection: apsw.Connection) -> None:
-    """Make an empty file a log, in one transaction: all of it or nothing."""
+    """Create the schema and the identity of a new log in one transaction."""
     created_ms = time.time_ns() // 1_000_000
     with connection:
         connection.execute(schema.TABLES)
@@ -284,12 +287,12 @@ def _create_tables(connection: apsw.Connection) -> None:
 
 
 def _checkpoint_whole(connection: apsw.Connection, path: Path) -> None:
-    """After a failed fsync a frame of the write-ahead log may be in memory only and still be read.
+    """Copy and fsync every frame of the write-ahead log into the main file.
 
-    So nothing is believed before all frames have been copied and fsynced into the main file. Other
-    processes of ours keep out, as this runs under the file's lock. A stranger's open read makes
-    SQLite answer busy: that is accepted if all frames were copied nevertheless, since the read then
-    prevented only the truncation.
+    After a failed fsync, a frame may be readable although it is only in memory, so nothing is
+    trusted before this checkpoint. The file lock keeps other Syncpoint processes out. Another
+    program's open read makes SQLite report busy. That is accepted if all frames were copied, since
+    the read then prevented only the truncation.
     """
     try:
         connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_TRUNCATE)
@@ -304,7 +307,7 @@ def _checkpoint_whole(connection: apsw.Connection, path: Path) -> None:
 
 
 def explained(error: apsw.Error, system_errno: int, path: Path) -> ConfigurationError:
-    """What to tell when the file at `path` cannot be used because of an error of SQLite's."""
+    """Convert an SQLite error into a `ConfigurationError` with the cause and the fix."""
     if is_disk_full(error, system_errno):
         return refuse(path, "its disk is full", "make space")
     if isinstance(error, apsw.NotADBError):
@@ -321,24 +324,24 @@ def explained(error: apsw.Error, system_errno: int, path: Path) -> Configuration
         return refuse(
             path,
             f"it cannot be opened for writing{reason}",
-            "give this user the right to write the file and its directory, where SQLite keeps "
-            "two files beside it",
+            "give this user permission to write the file and its directory, where SQLite keeps "
+            "two auxiliary files",
         )
     if isinstance(error, apsw.BusyError):
         return refuse(path, "another program holds a lock on it", "end that program and try again")
     return refuse(path, f"SQLite says: {error}", "check its disk, or restore it from a backup")
 
 
-def damaged(path: Path, how: str) -> ConfigurationError:
-    """What to tell of a log whose file contradicts itself, with the way out."""
+def damaged(path: Path, detail: str) -> ConfigurationError:
+    """Build the error for a corrupt log file."""
     return refuse(
         path,
-        f"it is damaged: {one_line(how)}",
+        f"it is damaged: {one_line(detail)}",
         "end all its processes, and restore a backup: `syncpoint log restore FILE --force` keeps "
         "this file under another name",
     )
 
 
-def refuse(path: Path, wrong: str, mend: str) -> ConfigurationError:
-    """The one line of everything that this package refuses."""
-    return ConfigurationError(f"the decision log {path} cannot be used: {wrong}; {mend}")
+def refuse(path: Path, problem: str, fix: str) -> ConfigurationError:
+    """Build the standard error for a log file that cannot be used."""
+    return ConfigurationError(f"the decision log {path} cannot be used: {problem}; {fix}")

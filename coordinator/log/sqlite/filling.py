@@ -1,4 +1,4 @@
-"""A new log file from the keys of a shared log, for `syncpoint log copy`: whole, or not there."""
+"""Atomic creation of an SQLite log from the keys of a key-value log, for `syncpoint log copy`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from syncpoint.coordinator.model import LogId
 from syncpoint.coordinator.runtime.files import make_durable
 
 LAYOUT = Layout("log")
-"""How the keys are called that are handed over."""
+"""The key layout in which the importer expects its input."""
 
 
 def check_free(path: Path) -> None:
-    """Raises `ConfigurationError` where a log cannot be kept, or something is."""
+    """Raise `ConfigurationError` if the path exists or cannot hold a log."""
     check_place(path)
     if path.exists():
         raise refuse(path, "it is there already", "name a new file")
@@ -35,7 +35,10 @@ def check_free(path: Path) -> None:
 
 @contextmanager
 def filling(path: Path) -> Iterator[FileFilling]:
-    """Raises `ConfigurationError` for a place that is taken, or cannot hold a log."""
+    """Yield an importer, and move the new log to `path` if the block succeeds.
+
+    Raises `ConfigurationError` if the path exists or cannot hold a log.
+    """
     with locked(path), temporary_beside(path) as temporary:
         check_free(path)
         connection = apsw.Connection(os.fspath(temporary), flags=apsw.SQLITE_OPEN_READWRITE)
@@ -53,7 +56,7 @@ def filling(path: Path) -> Iterator[FileFilling]:
 
 
 class FileFilling:
-    """As `shared.copying.Filling`, in the order of `Layout.kept`."""
+    """A `LogImporter` for SQLite. Keys must arrive in the order of `Keyspace.copied_ranges`."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
@@ -72,8 +75,8 @@ class FileFilling:
         self.count = 0
 
     async def begin(self, log: LogId) -> None:
-        """Its file is new, so that nothing can be in the way."""
-        # Whoever made the file removes it after any error, and syncs it at the end.
+        """Create the tables. The file is new, so there can be no conflict."""
+        # `open_importer` deletes the file after any error, and syncs it at the end.
         for setting in ("journal_mode = OFF", "synchronous = OFF"):
             self._connection.execute(f"PRAGMA {setting}")
         tables = schema.TABLES, schema.BESIDE, schema.IDS, schema.FINISHED
@@ -83,19 +86,21 @@ class FileFilling:
 
     async def add(self, key: bytes, value: bytes) -> None:
         self.count += 1
-        kept = next(each for each in LAYOUT.kept if each.start <= key < each.end)
-        if kept in self._add:
-            self._add[kept](kept.name(key), value)
-        elif kept == LAYOUT.resources:
+        key_range = next(
+            candidate for candidate in LAYOUT.kept if candidate.start <= key < candidate.end
+        )
+        if key_range in self._add:
+            self._add[key_range](key_range.name(key), value)
+        elif key_range == LAYOUT.resources:
             self._resource(msgspec.json.decode(value, type=Resource))
-        elif kept == LAYOUT.incidents:
+        elif key_range == LAYOUT.incidents:
             self._store.report(msgspec.json.decode(value, type=Incident))
-        elif kept == LAYOUT.words:
+        elif key_range == LAYOUT.words:
             self._store.give_word(msgspec.json.decode(value, type=Word))
-        # The others repeat in another order what these say.
+        # The other ranges are indexes of the same data.
 
     async def end(self, identity: LogIdentity, horizon: bytes) -> None:
-        """Make it a log."""
+        """Write the horizon and the file header, which makes the file a valid log."""
         # An interrupted purge in the original may have left entries without their run.
         self._execute("DELETE FROM entry WHERE run NOT IN (SELECT run FROM saga)")
         self._execute("UPDATE log SET created_ms = ?, horizon = ?", identity.created_ms, horizon)
@@ -124,10 +129,10 @@ class FileFilling:
 
     def _attempt(self, name: bytes, value: bytes) -> None:
         space, _, key = name.decode().partition("\0")
-        named = claims.attempt_of(value)
-        id = key_of(named.transaction)
+        attempt = claims.attempt_of(value)
+        id = key_of(attempt.transaction)
         insert = "INSERT INTO attempt VALUES (?, ?, ?, ?, ?)"
-        self._execute(insert, space, key, id, named.timeout_ms, named.member)
+        self._execute(insert, space, key, id, attempt.timeout_ms, attempt.member)
 
     def _run(self, run: bytes, value: bytes) -> None:
         start = journals.run_of(value)
@@ -147,15 +152,15 @@ class FileFilling:
         self._execute("UPDATE saga SET awaits = NULL, ended_ms = ? WHERE run = ?", ended_ms, run)
 
     def _forgotten(self, name: bytes, value: bytes) -> None:
-        found = saga_ids.read(name.decode(), value)
-        start, run = found.start, key_of(found.start.run)
+        tombstone = saga_ids.read(name.decode(), value)
+        start, run = tombstone.start, key_of(tombstone.start.run)
         insert = "INSERT INTO saga_id VALUES (?, ?, ?, ?, ?)"
-        self._execute(insert, start.saga, run, start.definition, start.body, found.ended_ms)
+        self._execute(insert, start.saga, run, start.definition, start.body, tombstone.ended_ms)
 
-    def _past(self, name: bytes, past: bytes) -> None:
-        self._store.remember(name.decode(), past.decode())
+    def _past(self, name: bytes, value: bytes) -> None:
+        self._store.remember(name.decode(), value.decode())
 
-    def _resource(self, found: Resource) -> None:
-        clear = pack_transaction(found.clear)
+    def _resource(self, resource: Resource) -> None:
+        clear = pack_transaction(resource.clear)
         insert = "INSERT INTO resource VALUES (?, ?, ?, ?)"
-        self._execute(insert, found.name, found.identity, clear, found.swept_ms)
+        self._execute(insert, resource.name, resource.identity, clear, resource.swept_ms)

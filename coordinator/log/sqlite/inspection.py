@@ -1,7 +1,7 @@
-"""`syncpoint check` for an SQLite log: its place, rights, disk, and what is unfinished.
+"""`syncpoint check` for an SQLite log: location, permissions, disk and unfinished records.
 
-The file is read over a connection that cannot write it, beside the processes that use it. Nothing
-is created: neither a log that is not there yet, nor the files that SQLite keeps beside one in use.
+The file is read through a read-only connection while other processes use it. Nothing is created:
+neither a missing log nor SQLite's auxiliary files.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _ANOTHER_PATH = "name another path in the log's url"
 
 
 def inspect(path: Path, settings: Settings) -> LogCheck:
-    """What can be seen of the log at an absolute path without opening it as a log. Blocks."""
+    """Check the log at an absolute path without opening it for writing. Blocks."""
     directory = path.parent
     if not directory.is_dir():
         message = f"there is no directory {directory}"
@@ -62,8 +62,8 @@ def inspect(path: Path, settings: Settings) -> LogCheck:
     if not path.exists():
         message = f"{path} is not there yet: the first process that opens it creates it"
         return LogCheck(None, [*findings, Finding("file", Level.OK, message)])
-    log, inside = _inside(path, settings)
-    return LogCheck(log, findings + inside)
+    log, contents = _inside(path, settings)
+    return LogCheck(log, findings + contents)
 
 
 def _place(path: Path) -> Finding:
@@ -85,56 +85,59 @@ def _place(path: Path) -> Finding:
 
 
 def _rights(path: Path) -> Finding:
-    """Those of who runs the check; the service may run as somebody else."""
+    """Check the current user's permissions. The service may run as another user."""
     user = _user_name(os.geteuid())
-    beside = [path.with_name(path.name + end) for end in ("-wal", "-shm", ".lock", ".members")]
-    closed = [each for each in (path, *beside) if each.exists() and not _may_write(each)]
+    auxiliary = [
+        path.with_name(path.name + suffix) for suffix in ("-wal", "-shm", ".lock", ".members")
+    ]
+    unwritable = [file for file in (path, *auxiliary) if file.exists() and not _may_write(file)]
     if not _may_write(path.parent):
-        closed.append(path.parent)
-    if closed:
-        shown = ", ".join(str(each) for each in closed)
+        unwritable.append(path.parent)
+    if unwritable:
+        paths = ", ".join(str(file) for file in unwritable)
         return must(
             "rights",
-            f"user {user} may not write {shown}",
-            "run the check as the service's user; if it is that user, give it the right to write "
-            "the file, the files beside it and their directory",
+            f"user {user} may not write {paths}",
+            "run the check as the service's user; if it is that user, give it permission to "
+            "write the file, its auxiliary files and their directory",
         )
-    told = f"user {user} may write the file and its directory"
+    message = f"user {user} may write the file and its directory"
     if path.exists() and (owner := path.stat().st_uid) != os.geteuid():
-        told += f"; the file belongs to {_user_name(owner)}"
-    return Finding("rights", Level.OK, told)
+        message += f"; the file belongs to {_user_name(owner)}"
+    return Finding("rights", Level.OK, message)
 
 
 def _space(directory: Path) -> Finding:
-    found = os.statvfs(directory)
-    free = found.f_bavail * found.f_frsize // MEGABYTE
-    told = f"{free} MB are free on its disk"
+    status = os.statvfs(directory)
+    free = status.f_bavail * status.f_frsize // MEGABYTE
+    message = f"{free} MB are free on its disk"
     if free < FREE_MEGABYTES_MIN:
-        return must("space", f"{told}: without space nothing can commit", "make space")
+        return must("space", f"{message}: without space nothing can commit", "make space")
     if free < FREE_MEGABYTES_GOOD:
-        return Finding("space", Level.NOTE, told, "make space before it is used up")
-    return Finding("space", Level.OK, told)
+        return Finding("space", Level.NOTE, message, "make space before it is used up")
+    return Finding("space", Level.OK, message)
 
 
 def _inside(path: Path, settings: Settings) -> tuple[LogId | None, list[Finding]]:
     try:
         before = _state(path)
         if not before.in_use:
-            # An ordinary reader would leave a write-ahead log behind. Without one, the file is all.
-            found = _look(path, settings, immutable=True)
+            # A normal reader would leave a write-ahead log behind. Without one, the main file is
+            # complete.
+            result = _look(path, settings, immutable=True)
             if _state(path) == before:
-                return found
+                return result
         return _look(path, settings, immutable=False)
     except apsw.NotADBError:
         return None, [must("file", f"{path} is not an SQLite database", _ANOTHER_PATH)]
     except apsw.Error as error:
         message = f"{path} cannot be read: {error}"
-        fix = "give this user the right to read and write it; else restore it from a backup"
+        fix = "give this user permission to read and write it; else restore it from a backup"
         return None, [must("file", message, fix)]
 
 
 class _State(msgspec.Struct, frozen=True):
-    """Changes whenever somebody opens the log, and when somebody wrote it."""
+    """File attributes that change when any process opens or writes the log."""
 
     in_use: bool
     size: int
@@ -142,9 +145,9 @@ class _State(msgspec.Struct, frozen=True):
 
 
 def _state(path: Path) -> _State:
-    found = path.stat()
+    status = path.stat()
     in_use = path.with_name(path.name + "-wal").exists()
-    return _State(in_use, found.st_size, found.st_mtime_ns)
+    return _State(in_use, status.st_size, status.st_mtime_ns)
 
 
 def _look(path: Path, settings: Settings, *, immutable: bool) -> tuple[LogId | None, list[Finding]]:
@@ -153,7 +156,7 @@ def _look(path: Path, settings: Settings, *, immutable: bool) -> tuple[LogId | N
     connection = apsw.Connection(url, flags=flags)
     try:
         connection.set_busy_timeout(BUSY_TIMEOUT_MS)
-        connection.execute("BEGIN")  # so that all of it is read at one moment
+        connection.execute("BEGIN")  # read everything from one snapshot
         return _read(connection, path, settings)
     finally:
         close_without_checkpoint(connection)
@@ -166,7 +169,7 @@ def _read(
     version = connection.pragma("user_version")
     tables = connection.execute("SELECT count(*) FROM sqlite_schema").get
     if application == version == tables == 0:
-        message = "it is empty: the first process that opens it makes its tables"
+        message = "it is empty: the first process that opens it creates its tables"
         return None, [Finding("file", Level.OK, message)]
     if application != schema.APPLICATION_ID:
         message = f"{path} is the SQLite database of another application"
@@ -196,7 +199,7 @@ def _read(
 
 
 def _durability(connection: apsw.Connection) -> Finding:
-    # The pragma tells something else of a file that is opened as immutable.
+    # `PRAGMA journal_mode` is wrong for a file opened as immutable, so read the header.
     _, header = connection.read("main", 0, 0, 100)
     if header[18:20] != _HEADER_OF_WRITE_AHEAD:
         return Finding(
@@ -205,8 +208,8 @@ def _durability(connection: apsw.Connection) -> Finding:
             "its journal is not a write-ahead log any more: another program has changed that",
             "keep other programs away from the file; Syncpoint sets it back when it opens the log",
         )
-    told = "write-ahead log; every process sets synchronous = FULL when it opens the file"
-    return Finding("durability", Level.OK, told)
+    message = "write-ahead log; every process sets synchronous = FULL when it opens the file"
+    return Finding("durability", Level.OK, message)
 
 
 def _unfinished(connection: apsw.Connection, settings: Settings) -> Iterator[Finding]:
@@ -223,8 +226,8 @@ def _unfinished(connection: apsw.Connection, settings: Settings) -> Iterator[Fin
 
 
 def _may_write(path: Path) -> bool:
-    rights = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
-    return os.access(path, rights, effective_ids=os.access in os.supports_effective_ids)
+    mode = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
+    return os.access(path, mode, effective_ids=os.access in os.supports_effective_ids)
 
 
 def _user_name(user: int) -> str:

@@ -1,4 +1,4 @@
-"""What is asked of a log's file, and how the writer's thread gives its answers back."""
+"""Jobs for the SQLite writer thread, and delivery of their results."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from syncpoint.coordinator.log.sqlite.batched_writes import Rows
 from syncpoint.coordinator.log.sqlite.store import Store
 
 Work = Insertion | Callable[[Store], object] | None
-"""A proposal, any other operation, or None: open the file."""
+"""A proposal, a function of the store, or None to open the file."""
 
 
 class Job(msgspec.Struct, frozen=True):
-    """Some work and who waits for it; `writes` tells whether it needs a write transaction.
+    """An operation and the future of its caller.
 
-    `read` makes of its outcome what the future gets, on the future's event loop.
+    Attributes:
+        writes: True if the operation needs a write transaction.
+        convert: Converts the outcome to the future's result, on the future's event loop.
     """
 
     future: asyncio.Future[Any]
@@ -31,8 +33,12 @@ class Job(msgspec.Struct, frozen=True):
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Jobs that share a transaction of the file. `answered` is called on `loop` with an outcome for
-    each; `rows` are what they write, if all of them can be written together."""
+    """Jobs that share one SQLite transaction.
+
+    Attributes:
+        rows: Multi-row statements for all jobs, if they can be combined.
+        on_done: Called on `loop` with one outcome per job.
+    """
 
     loop: asyncio.AbstractEventLoop
     jobs: Sequence[Job]
@@ -47,12 +53,12 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 def unavailable(reason: str, cause: BaseException | None) -> Failed:
-    """A failure with an exception of its own, since each caller adds its traceback to it."""
+    """Build a failure with a new `LogUnavailable`, because each caller adds a traceback to it."""
     return _failed(LogUnavailable(reason), cause)
 
 
 def full(reason: str, cause: BaseException, *, nothing_written: bool) -> Failed:
-    """The same for want of room."""
+    """Build a failure with a new `LogFull`."""
     error = LogFull(reason)
     error.nothing_written = nothing_written
     return _failed(error, cause)
@@ -64,20 +70,20 @@ def _failed(error: Exception, cause: BaseException | None) -> Failed:
 
 
 def refused(error: Exception) -> asyncio.Future[Any]:
-    """What a caller awaits whose work is never queued."""
+    """Return a future that has failed with `error`, for a request that is never queued."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     future.set_exception(error)
     return future
 
 
 def deliver(batch: Batch, outcomes: Sequence[object]) -> None:
-    """Hand the outcomes to the event loop that waits for them, from another thread."""
-    with contextlib.suppress(RuntimeError):  # a closed loop: nobody waits
+    """Pass a batch's outcomes from the writer thread to the batch's event loop."""
+    with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
         batch.loop.call_soon_threadsafe(batch.answered, batch, outcomes)
 
 
 def settle(job: Job, outcome: object) -> None:
-    """Give one its outcome, on its event loop."""
+    """Set the result or exception of a job's future. Must be called on its event loop."""
     future = job.future
     if future.done():
         return  # its caller was cancelled

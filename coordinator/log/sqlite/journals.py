@@ -1,6 +1,6 @@
-"""What each operation on journals is in SQL; their meaning is that of `SagaRegister`.
+"""SQL for saga journals. `JournalState` defines the semantics.
 
-Like the rest of `store`: synchronous, inside the log transaction of many.
+Like `SQLiteStore`, all methods are synchronous and run inside the batch's transaction.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def pack_run(run: RunId) -> bytes:
 
 
 class Journals:
-    """The tables of the journals, seen through the store's connection."""
+    """Access to the journal tables through the store's connection."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
@@ -47,29 +47,29 @@ class Journals:
             entry = (pack_run(start.run), 0, first)
             self._connection.execute("INSERT INTO entry VALUES (?, ?, ?)", entry)
             return SagaRun(start, 1, ended_ms)
-        found = self._connection.execute("SELECT awaits FROM saga WHERE id = ?", (start.saga,))
-        awaited = [transaction for (transaction,) in found]
+        rows = self._connection.execute("SELECT awaits FROM saga WHERE id = ?", (start.saga,))
+        awaited = [transaction for (transaction,) in rows]
         if not awaited:
-            forgotten = self.find_forgotten(start.saga)
-            if forgotten is None:
+            tombstone = self.find_forgotten(start.saga)
+            if tombstone is None:
                 raise another_saga(start)
-            return forgotten
+            return tombstone
         if awaited[0] is not None:
             raise undecided(start.saga, unpack_transaction(awaited[0]))
         return self._shown("WHERE id = ?", (start.saga,))[0]
 
     def _insert(self, start: SagaStart, awaits: bytes | None, ended_ms: int | None = None) -> bool:
-        """False if its id is taken, or its run."""
+        """Insert a start record. Return False if its saga id or run id is taken."""
         run = pack_run(start.run)
         values = (run, start.saga, start.definition, start.body, awaits, ended_ms)
         self._connection.execute(_INSERT, values)
         return self._connection.changes() == 1
 
-    def _shown(self, which: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
-        found = self._connection.execute(f"{_RUN} {which}", values)
+    def _shown(self, clause: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
+        rows = self._connection.execute(f"{_RUN} {clause}", values)
         return [
             SagaRun(SagaStart(saga, _unpack_run(run), definition, body), entries, ended_ms)
-            for run, saga, definition, body, ended_ms, entries in found
+            for run, saga, definition, body, ended_ms, entries in rows
         ]
 
     def append(self, run: bytes, number: int, entry: bytes, ended_ms: int | None) -> bytes | None:
@@ -81,69 +81,78 @@ class Journals:
         return entry
 
     def _standing(self, run: bytes, number: int) -> bytes | None:
-        """What stands where nothing was written; raises where something should have been."""
-        found = self._shown("WHERE run = ? AND awaits IS NULL", (run,))
-        if not found:
+        """After a failed append, return the stored entry, or None if there is no run.
+
+        Raises `ProtocolError` if the entry is out of sequence.
+        """
+        runs = self._shown("WHERE run = ? AND awaits IS NULL", (run,))
+        if not runs:
             return None
         entries = self.entries(run, number, 1)
         if not entries:
-            raise out_of_turn(number, found[0])
+            raise out_of_turn(number, runs[0])
         return entries[0]
 
     def entries(self, run: bytes, first: int, limit: int) -> tuple[bytes, ...]:
-        found = self._connection.execute(
+        rows = self._connection.execute(
             "SELECT entry FROM entry WHERE run = ? AND number >= ? ORDER BY number LIMIT ?",
             (run, first, limit),
         )
-        return tuple(entry for (entry,) in found)
+        return tuple(entry for (entry,) in rows)
 
     def grown(self, runs: Mapping[RunId, int]) -> tuple[RunId, ...]:
         return tuple(run for run, number in runs.items() if self.entries(pack_run(run), number, 1))
 
     def find(self, saga: str) -> SagaRun | None:
-        found = self._shown("WHERE id = ? AND awaits IS NULL", (saga,))
-        return found[0] if found else None
+        runs = self._shown("WHERE id = ? AND awaits IS NULL", (saga,))
+        return runs[0] if runs else None
 
     def page(self, after: bytes, limit: int, *, unended_only: bool) -> SagaPage:
-        which = "AND ended_ms IS NULL" if unended_only else ""
-        found = self._shown(
-            f"WHERE run > ? AND awaits IS NULL {which} ORDER BY run LIMIT ?", (after, limit + 1)
+        clause = "AND ended_ms IS NULL" if unended_only else ""
+        runs = self._shown(
+            f"WHERE run > ? AND awaits IS NULL {clause} ORDER BY run LIMIT ?", (after, limit + 1)
         )
-        more = len(found) > limit and limit > 0
-        return SagaPage(tuple(found[:limit]), found[limit - 1].start.run if more else None)
+        more = len(runs) > limit and limit > 0
+        return SagaPage(tuple(runs[:limit]), runs[limit - 1].start.run if more else None)
 
     def oldest(self) -> RunId | None:
         run = self._connection.execute("SELECT min(run) FROM saga").get
         return None if run is None else _unpack_run(run)
 
     def forget(self, limit: int, ended_before_ms: int, keep: Keep | None) -> int:
-        found = self._shown(
+        runs = self._shown(
             "WHERE ended_ms < ? ORDER BY ended_ms, run LIMIT ?", (ended_before_ms, limit)
         )
-        for each in found:
-            name, saga = each.start.run, each.start.saga
+        for saga_run in runs:
+            name, saga = saga_run.start.run, saga_run.start.saga
             run = pack_run(name)
-            kept = None if keep is None else keep(each, *self.entries(run, each.entries - 1, 1))
-            # The run goes first: as long as it stands, the claims of its steps cannot be deleted.
+            tombstone_body = (
+                None
+                if keep is None
+                else keep(saga_run, *self.entries(run, saga_run.entries - 1, 1))
+            )
+            # Delete the run first: while it exists, a trigger protects the claims of its steps.
             self._connection.execute("DELETE FROM saga WHERE run = ?", (run,))
             self._connection.execute("DELETE FROM entry WHERE run = ?", (run,))
-            if kept is None:
+            if tombstone_body is None:
                 self._connection.execute("DELETE FROM saga_id WHERE id = ?", (saga,))
             else:
-                self._connection.execute("UPDATE saga_id SET body = ? WHERE id = ?", (kept, saga))
+                self._connection.execute(
+                    "UPDATE saga_id SET body = ? WHERE id = ?", (tombstone_body, saga)
+                )
             self._connection.execute(
                 "DELETE FROM claim WHERE space = ? AND key > ? AND key < ?",
                 (STEPS, f"{name}/", f"{name}0"),  # the character after the slash
             )
-        return len(found)
+        return len(runs)
 
     def find_forgotten(self, saga: str) -> SagaRun | None:
-        found = self._connection.execute(
+        row = self._connection.execute(
             "SELECT run, definition, body, ended_ms FROM saga_id WHERE id = ?", (saga,)
         ).get
-        if found is None:
+        if row is None:
             return None
-        run, definition, body, ended_ms = found
+        run, definition, body, ended_ms = row
         return SagaRun(SagaStart(saga, _unpack_run(run), definition, body), 0, ended_ms)
 
     def forget_ids(self, limit: int, ended_before_ms: int) -> int:
@@ -157,22 +166,23 @@ class Journals:
     # Sagas that a transaction starts.
 
     def taken(self, starts: Sequence[SagaStart]) -> ClaimHeld | None:
-        """The first of them whose id, or run, stands already."""
+        """Return the first conflict with an existing saga id or run id, if any."""
         for start in starts:
-            found = self._connection.execute(
+            holder = self._connection.execute(
                 "SELECT run FROM saga WHERE id = ?1 UNION ALL "
                 "SELECT run FROM saga_id WHERE id = ?1 UNION ALL "
                 "SELECT run FROM saga WHERE run = ?2 LIMIT 1",
                 (start.saga, pack_run(start.run)),
             ).get
-            if found is not None:
-                return ClaimHeld(start.claim, unpack_transaction(found))
+            if holder is not None:
+                return ClaimHeld(start.claim, unpack_transaction(holder))
         return None
 
     def begin(self, starts: Sequence[SagaStart], awaits: bytes | None) -> None:
-        """Record them; of two with one id the first counts.
+        """Record the starts. Of two with the same id, the first wins.
 
-        What `awaits` a last resource's answer begins or goes with it: `schema` has the trigger.
+        If `awaits` is set, a trigger in `schema` starts or deletes them when the outcome is
+        recorded.
         """
         for start in starts:
             self._insert(start, awaits)

@@ -1,9 +1,9 @@
-"""A decision log in one SQLite file, shared by the processes of one machine.
+"""Decision log in one SQLite file, shared by the processes of one machine.
 
-An answer is given after the fsync of its transaction (write-ahead log, synchronous = FULL); what
-several callers ask at the same time shares one. SQLite keeps `-wal` and `-shm` beside the file, and
-we keep `.lock`: none of them may be deleted, copied or opened by another library while a process
-has the log open. What a full disk, a failing disk and a damaged file do is said in `writer`.
+A write is acknowledged after its transaction is fsynced (WAL mode, synchronous = FULL). Concurrent
+requests share a transaction. SQLite keeps `-wal` and `-shm` files next to the log, and Syncpoint a
+`.lock` file. None may be deleted, copied or opened by another library while the log is open. See
+`writer` for the handling of full disks, I/O errors and corruption.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ _Result = TypeVar("_Result")
 
 
 class SQLiteLog:
-    """The ports `Log` and `Journal` over one file. A closed one raises `LogUnavailable`.
+    """Implementation of `Log` and `Journal` over one SQLite file.
 
-    A copy of it that came into a child process by a fork raises `ConfigurationError` until it is
-    opened there.
+    It raises `LogUnavailable` while closed. In a forked child it raises `ConfigurationError` until
+    it is opened there.
     """
 
     watch: Watch | None = None
@@ -75,7 +75,7 @@ class SQLiteLog:
 
     @property
     def statistics(self) -> Statistics:
-        """What this process did with the file since it was opened, by all its users together."""
+        """Counters of all users of the file in this process since it was opened."""
         return self._statistics
 
     async def open(self) -> LogIdentity:
@@ -93,7 +93,7 @@ class SQLiteLog:
         return identity
 
     async def check(self, settings: Settings) -> LogCheck:
-        """See `CheckableLog`; it need not be open."""
+        """Implement `CheckableLog.check`. The log need not be open."""
         return await asyncio.to_thread(inspection.inspect, self.path, settings)
 
     async def close(self) -> None:
@@ -110,7 +110,7 @@ class SQLiteLog:
     def propose(self, proposal: Proposal) -> asyncio.Future[Answer]:
         try:
             batcher, identity = self._ready()
-            new = insertion(proposal, identity.id)
+            encoded = insertion(proposal, identity.id)
         except ValueError as error:
             return refused(ProtocolError(f"the log cannot record this decision: {error}"))
         except LogUnavailable as error:
@@ -118,19 +118,19 @@ class SQLiteLog:
         if predates_lowering(proposal.transaction, identity.former_horizon_ms):
             return asyncio.ensure_future(self._answer_without_writing(proposal.transaction))
         return batcher.ask(
-            new, writes=True, read=lambda found: self._answer(proposal, found, identity)
+            encoded, writes=True, read=lambda outcome: self._answer(proposal, outcome, identity)
         )
 
     async def _answer_without_writing(self, transaction: TransactionId) -> Answer:
         return answer_from(await self.read(transaction))
 
-    def _answer(self, proposal: Proposal, found: Any, identity: LogIdentity) -> Answer:
+    def _answer(self, proposal: Proposal, outcome: Any, identity: LogIdentity) -> Answer:
         self._statistics.proposals += 1
-        if found is None:
+        if outcome is None:
             return Stands(recorded(proposal), ours=True)
-        if isinstance(found, Row):
-            return Stands(self._record(found, identity), ours=False)
-        answer: Answer = found
+        if isinstance(outcome, Row):
+            return Stands(self._record(outcome, identity), ours=False)
+        answer: Answer = outcome
         return answer
 
     @timed("decide")
@@ -247,7 +247,9 @@ class SQLiteLog:
         try:
             f"{word.subject}{word.reason}{word.by}".encode()
         except ValueError as error:
-            raise ProtocolError(f"the log cannot keep the word {word!r}: {error}") from error
+            raise ProtocolError(
+                f"the log cannot store the operator decision {word!r}: {error}"
+            ) from error
         return await self._write(lambda store: store.give_word(word))
 
     @timed("read")
@@ -314,18 +316,18 @@ class SQLiteLog:
             batcher = self._batcher = Batcher(batcher.writer)
         return batcher, self._identity
 
-    async def _write(self, work: Callable[[Store], _Result]) -> _Result:
+    async def _write(self, operation: Callable[[Store], _Result]) -> _Result:
         batcher, _ = self._ready()
-        result: _Result = await batcher.ask(work, writes=True)
+        result: _Result = await batcher.ask(operation, writes=True)
         return result
 
-    async def _read(self, work: Callable[[Store], _Result]) -> _Result:
+    async def _read(self, operation: Callable[[Store], _Result]) -> _Result:
         batcher, _ = self._ready()
-        result: _Result = await batcher.ask(work, writes=False)
+        result: _Result = await batcher.ask(operation, writes=False)
         return result
 
     def _record(self, row: Row, identity: LogIdentity) -> Record:
-        """A record that cannot be read parks its own transaction: it is never taken for absent."""
+        """Decode a row, or raise `RecordUnreadable`: a damaged record is not an absent one."""
         try:
             return decoded(row, identity.id)
         except ValueError as error:

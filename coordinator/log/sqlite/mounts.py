@@ -1,4 +1,4 @@
-"""Which file system a path is on, and whether a log can be kept there, as the system tells it."""
+"""Find the file system of a path, and whether it is safe for an SQLite log."""
 
 from __future__ import annotations
 
@@ -26,10 +26,12 @@ gocryptfs lowntfs-3g lxcfs mergerfs mhddfs mount.exfat mount.exfat-fuse ntfs ntf
 unionfs unionfs-fuse zfs-fuse
 """
 NETWORK_FILE_SYSTEMS = frozenset(_NETWORK.split())
-"""Kinds whose locks, shared memory or fsync do not reach, or not reliably, across machines. Those
-that are served by a user's process, the second paragraph, mostly stand behind `fuse.`."""
+"""File system types whose locks, shared memory or fsync are unreliable across machines.
+
+The second group are FUSE file systems, which usually have the prefix `fuse.`.
+"""
 LOCAL_IN_USER_SPACE = frozenset(_LOCAL.split())
-"""Served by a user's process as well, from disks of this machine."""
+"""FUSE file systems that are backed by local disks."""
 
 _IN_USER_SPACE = re.compile(r"(fuse|macfuse|osxfuse|fakeowner)\b", re.IGNORECASE)
 _MOUNTS = Path("/proc/self/mountinfo")
@@ -39,14 +41,14 @@ _LIST_SECONDS = 5
 
 
 class Mount(NamedTuple):
-    """The kind of a file system and what is mounted, such as `nfs4` and `server:/export`."""
+    """A mount's file system type and source, such as `nfs4` and `server:/export`."""
 
     kind: str = ""
     source: str = ""
 
     @property
     def name(self) -> str:
-        """Without `fuse.`. Where nobody named the kind, what is mounted begins with it."""
+        """The type without `fuse.`. For a generic FUSE type, it is taken from the source."""
         kind = self.kind.lower()
         if _IN_USER_SPACE.fullmatch(kind):
             return re.split("[:#]", self.source.lower(), maxsplit=1)[0].rpartition("/")[2]
@@ -58,42 +60,44 @@ class Mount(NamedTuple):
 
     @property
     def is_unknown(self) -> bool:
-        """A user's process serves it, and this program does not know from where."""
+        """True for a FUSE file system that is not known to be local or remote."""
         is_known = self.is_network or self.name in LOCAL_IN_USER_SPACE
         return not is_known and _IN_USER_SPACE.match(self.kind) is not None
 
     def __str__(self) -> str:
-        # What is mounted may be a URL with a password.
+        # Never show the whole source: it may be a URL with a password.
         return f"{self.kind}: {self.name}" if _IN_USER_SPACE.fullmatch(self.kind) else self.kind
 
 
 def network_file_system(path: Path) -> str | None:
-    """The kind of network file system that holds `path`, or None if it is on none."""
-    found = _mount(path)
-    return str(found) if found.is_network else None
+    """Return the file system type of `path` if it is a network file system, else None."""
+    mount = _mount(path)
+    return str(mount) if mount.is_network else None
 
 
 def unknown_file_system(path: Path) -> str | None:
-    """The kind that holds `path`, if nobody can tell whether that is on a network."""
-    found = _mount(path)
-    return str(found) if found.is_unknown else None
+    """Return the file system type of `path` if it is an unrecognized FUSE one, else None."""
+    mount = _mount(path)
+    return str(mount) if mount.is_unknown else None
 
 
 def file_system_of(path: str, mounts: str) -> str:
-    """The kind of the mount that holds an absolute path; `mounts` is the text of mountinfo."""
+    """Return the file system type of an absolute path. `mounts` is the text of mountinfo."""
     return mount_of(path, mounts).kind
 
 
 def mount_of(path: str, mounts: str) -> Mount:
-    """The mount that holds an absolute path. `mounts` is the text of Linux' mountinfo, or what the
-    program `mount` of macOS lists."""
-    longest, found = "", Mount()
+    """Return the mount that contains an absolute path.
+
+    `mounts` is the text of Linux's mountinfo, or the output of `mount` on macOS.
+    """
+    longest, best = "", Mount()
     for point, mount in _each(mounts):
         holds = path == point or path.startswith(point.rstrip("/") + "/")
         # A later mount on the same point hides the earlier one.
         if holds and len(point) >= len(longest):
-            longest, found = point, mount
-    return found
+            longest, best = point, mount
+    return best
 
 
 def _mount(path: Path) -> Mount:

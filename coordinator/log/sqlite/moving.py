@@ -1,6 +1,6 @@
-"""A log's file as the keys of a shared log, for `syncpoint log copy`.
+"""Export of an SQLite log as the keys of a key-value log, for `syncpoint log copy`.
 
-While it is read nobody else has it open. From then on it is marked, and no process uses it again.
+No other process has the file open during the export. It is marked as moved and never used again.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ Keys = Iterator[tuple[bytes, bytes]]
 
 @contextmanager
 def moving(path: Path) -> Iterator[apsw.Connection]:
-    """The file, which is marked as moved unless this fails. Repeatable after a crash.
+    """Mark the log as moved and yield a connection. The mark is undone if the block raises.
 
-    Raises `ConfigurationError` if anybody else has it open.
+    This can be repeated after a crash. Raises `ConfigurationError` if another process has the log
+    open.
     """
     if not path.exists():
         raise refuse(path, "it does not exist", "name the log that is to be copied")
@@ -43,7 +44,7 @@ def moving(path: Path) -> Iterator[apsw.Connection]:
     with locked(path):
         try:
             connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
-            # Only who is alone with a file may end its use of a write-ahead log.
+            # Leaving WAL mode succeeds only for the sole connection.
             connection.pragma("journal_mode", "delete")
             if connection.pragma("user_version") != schema.MOVED:
                 version_of(connection, path)
@@ -58,15 +59,15 @@ def moving(path: Path) -> Iterator[apsw.Connection]:
                 path, "another process has it open", "end all that use it, and try again"
             ) from error
         except apsw.Error as error:
-            number = 0 if connection is None else connection.system_errno
-            raise explained(error, number, path) from error
+            system_errno = 0 if connection is None else connection.system_errno
+            raise explained(error, system_errno, path) from error
         finally:
             if connection is not None:
                 connection.close(True)
 
 
 def keys_of(connection: apsw.Connection, path: Path, layout: Layout) -> Keys:
-    """Everything in it but its identity and horizon."""
+    """Yield all data except the identity and the horizon, as keys and values."""
     identity = identity_of(connection, path)
     yield from _records(connection, layout)
     yield from _claims(connection, layout)
@@ -75,8 +76,8 @@ def keys_of(connection: apsw.Connection, path: Path, layout: Layout) -> Keys:
     store.begin()
     for resource in store.resources():
         yield layout.resources.key(resource.name.encode()), msgspec.json.encode(resource)
-    for name, past in store.remembered().items():
-        yield layout.pasts.key(name.encode()), past.encode()
+    for name, value in store.remembered().items():
+        yield layout.pasts.key(name.encode()), value.encode()
     for incident in store.incidents():
         yield layout.incidents.key(incident.gid.encode()), msgspec.json.encode(incident)
     for word in store.words():
@@ -84,7 +85,7 @@ def keys_of(connection: apsw.Connection, path: Path, layout: Layout) -> Keys:
 
 
 def start_of(connection: apsw.Connection, path: Path) -> tuple[LogIdentity, bytes]:
-    """Its identity, and its horizon."""
+    """Return the log's identity and its packed horizon."""
     horizon: bytes = connection.execute("SELECT horizon FROM log").get
     return identity_of(connection, path), horizon
 
@@ -93,10 +94,10 @@ def _records(connection: apsw.Connection, layout: Layout) -> Keys:
     rows = connection.execute(
         "SELECT id, CAST(decision AS BLOB), CAST(unmarked AS BLOB), answer, unfinished FROM record"
     )
-    for id, decision, unmarked, answer, unfinished in rows:
+    for id, decision, pending, answer, unfinished in rows:
         yield layout.records.key(id), record_value(answer, decision)
         if unfinished:
-            yield layout.left.key(id), left_value(answer, unmarked)
+            yield layout.left.key(id), left_value(answer, pending)
 
 
 def _claims(connection: apsw.Connection, layout: Layout) -> Keys:
@@ -106,8 +107,8 @@ def _claims(connection: apsw.Connection, layout: Layout) -> Keys:
     )
     for space, key, holder, attachment, answer in rows:
         name = claim_name(Claim(space, key))
-        is_open = AWAITED if answer == AWAITED else None
-        yield layout.claims.key(name), record_value(is_open, holder + attachment)
+        state = AWAITED if answer == AWAITED else None
+        yield layout.claims.key(name), record_value(state, holder + attachment)
         yield layout.claims_by_age.key(holder + name), b""
     rows = connection.execute("SELECT space, key, id, timeout_ms, member FROM attempt")
     for space, key, id, timeout_ms, member in rows:
@@ -128,8 +129,8 @@ def _sagas(connection: apsw.Connection, layout: Layout) -> Keys:
         else:
             for put in journals.ended(run, ended_ms, layout):
                 yield put.key, put.value
-    for run, number, entry in connection.execute("SELECT run, number, entry FROM entry"):
-        yield journals.entry_key(run, number, layout), entry
+    for run, system_errno, entry in connection.execute("SELECT run, number, entry FROM entry"):
+        yield journals.entry_key(run, system_errno, layout), entry
     rows = connection.execute("SELECT id, run, definition, body, ended_ms FROM saga_id")
     for saga, run, definition, body, ended_ms in rows:
         for put in saga_ids.kept(saga, run, definition, body, ended_ms, layout):

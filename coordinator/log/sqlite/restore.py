@@ -1,9 +1,9 @@
-"""`syncpoint log restore`: a backup becomes the log, with its horizon raised to the present.
+"""`syncpoint log restore`: replace the log with a backup whose horizon is raised to the present.
 
-What was decided after the backup is unknown to it. A branch of such a transaction that is still
-prepared would be rolled back as undecided, so nothing may ever be recorded for it: the horizon is
-raised in a file of another name, before that file becomes the log. Whenever the restore is killed
-there is the former log, or the restored one with its new horizon, or none.
+The backup lacks later decisions. A still prepared branch of such a transaction would be rolled back
+as undecided, so no decision may ever be recorded for it. The horizon is therefore raised in a
+temporary file before that file becomes the log. If the restore is killed, the path holds the old
+log, the restored log with its new horizon, or nothing.
 """
 
 from __future__ import annotations
@@ -46,16 +46,18 @@ from syncpoint.coordinator.runtime.files import make_durable
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """What is the log now, and under which name the former one is kept, if there was one."""
+    """A summary of the restored log, and the new path of the replaced log, if there was one."""
 
     contents: Contents
     kept: Path | None
 
 
 class _Former(msgspec.Struct, frozen=True):
-    """The log that is replaced. `log` is None if it cannot be read.
+    """The log that a restore replaces.
 
-    `is_whole` tells that all of it is in its main file, and nothing in those beside it.
+    Attributes:
+        log: Its id, or None if it cannot be read.
+        is_self_contained: True if all its data is in the main file and none in auxiliary files.
     """
 
     log: LogId | None = None
@@ -64,10 +66,14 @@ class _Former(msgspec.Struct, frozen=True):
 
 
 def restore(path: Path, source: Path, *, force: bool, progress: Progress) -> Restored:
-    """Make the backup `source` the log at `path`; a log that is there is replaced with `force`.
+    """Restore the backup `source` to `path`. An existing log is replaced only with `force`.
 
-    Nobody may have the log open. Raises `ConfigurationError` naming the file and the fix, and
-    `LogUnavailable`; then, as after any exception of `progress`, the former log is untouched.
+    No process may have the log open. After any error, including one from `progress`, the existing
+    log is untouched.
+
+    Raises:
+        ConfigurationError: The backup or the path cannot be used.
+        LogUnavailable: The log's file lock could not be acquired.
     """
     check_place(path)
     _check_source(path, source)
@@ -79,29 +85,29 @@ def restore(path: Path, source: Path, *, force: bool, progress: Progress) -> Res
             "another name",
         )
     with locked(path):
-        former = _close_former(path) if path.exists() else _Former()
+        replaced = _close_former(path) if path.exists() else _Former()
         with temporary_beside(path) as temporary:
             with _reading(source) as backup, told(str(path)):
                 copy(backup, temporary, progress)
-            found = _prepared(temporary, source, former)
+            summary = _prepared(temporary, source, replaced)
             with told(str(path)):
                 if path.exists():
                     _give_to_owner_of(path, temporary)
                 make_durable(temporary)
-                kept = _replace(path, temporary, former)
-    return Restored(found, kept)
+                replaced_path = _replace(path, temporary, replaced)
+    return Restored(summary, replaced_path)
 
 
 def _check_source(path: Path, source: Path) -> None:
     if not source.is_file():
-        what = "is a directory" if source.is_dir() else "does not exist"
-        raise ConfigurationError(f"the backup {source} {what}: name a backup's file")
+        problem = "is a directory" if source.is_dir() else "does not exist"
+        raise ConfigurationError(f"the backup {source} {problem}: name a backup's file")
     if path.exists() and os.path.samefile(path, source):
         raise ConfigurationError(f"{source} is the log itself: name a backup of it")
 
 
 def _close_former(path: Path) -> _Former:
-    """Bring all of the former log into its main file; raises if anybody has it open."""
+    """Move all data of the old log into its main file. Raises if another process has it open."""
     connection: apsw.Connection | None = None
     try:
         connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
@@ -109,22 +115,22 @@ def _close_former(path: Path) -> _Former:
             raise refuse(
                 path, "it is the SQLite database of another application", "choose another path"
             )
-        # Only who is alone with a file may end its use of a write-ahead log.
+        # Leaving WAL mode succeeds only for the sole connection.
         mode = connection.pragma("journal_mode", "delete")
-        is_whole = mode == "delete"
+        is_self_contained = mode == "delete"
         try:
-            found = contents(connection, path)
+            summary = contents(connection, path)
         except (apsw.Error, ConfigurationError):  # damaged, or of a later version
-            return _Former(is_whole=is_whole)
-        return _Former(found.log, found.newest_ms, is_whole)
+            return _Former(is_whole=is_self_contained)
+        return _Former(summary.log, summary.newest_ms, is_self_contained)
     except (apsw.BusyError, apsw.LockedError) as error:
         raise refuse(
             path, "another process has it open", "end all that use it, and try again"
         ) from error
     except apsw.Error as error:
-        number = 0 if connection is None else connection.system_errno
-        if not is_fatal(error, number):
-            raise explained(error, number, path) from error
+        system_errno = 0 if connection is None else connection.system_errno
+        if not is_fatal(error, system_errno):
+            raise explained(error, system_errno, path) from error
         return _Former()
     finally:
         if connection is not None:
@@ -133,14 +139,16 @@ def _close_former(path: Path) -> _Former:
 
 @contextmanager
 def _reading(source: Path) -> Iterator[apsw.Connection]:
-    """A backup, or a file that a former restore has kept, with what is beside it."""
-    beside = [source.with_name(source.name + end) for end in ("-wal", "-journal")]
-    is_alone = not any(each.exists() for each in beside)
+    """Open a backup, or a log that an earlier restore replaced, with its auxiliary files."""
+    auxiliary = [source.with_name(source.name + suffix) for suffix in ("-wal", "-journal")]
+    is_single_file = not any(file.exists() for file in auxiliary)
     connection: apsw.Connection | None = None
     try:
-        # Nothing is written beside a file that is alone, so that it may lie in a read-only place.
-        url = f"file:{quote(os.fspath(source.absolute()))}" + ("?immutable=1" if is_alone else "")
-        flags = apsw.SQLITE_OPEN_READONLY if is_alone else apsw.SQLITE_OPEN_READWRITE
+        # Open a single file as immutable, so that it may be in a read-only directory.
+        url = f"file:{quote(os.fspath(source.absolute()))}" + (
+            "?immutable=1" if is_single_file else ""
+        )
+        flags = apsw.SQLITE_OPEN_READONLY if is_single_file else apsw.SQLITE_OPEN_READWRITE
         connection = apsw.Connection(url, flags=flags | apsw.SQLITE_OPEN_URI)
         contents(connection, source)
         yield connection
@@ -153,24 +161,24 @@ def _reading(source: Path) -> Iterator[apsw.Connection]:
             close_without_checkpoint(connection)
 
 
-def _prepared(copied: Path, source: Path, former: _Former) -> Contents:
-    """Check the copy, and raise its horizon."""
+def _prepared(copied: Path, source: Path, replaced: _Former) -> Contents:
+    """Verify the copy, raise its horizon, and return its summary."""
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        how = damage(connection)
-        if how:
+        corruption = damage(connection)
+        if corruption:
             raise ConfigurationError(
-                f"the backup {source} is damaged: {one_line(how)}; use another one"
+                f"the backup {source} is damaged: {one_line(corruption)}; use another one"
             )
-        found = contents(connection, source)
-        if former.log not in (None, found.log):
+        summary = contents(connection, source)
+        if replaced.log not in (None, summary.log):
             raise ConfigurationError(
-                f"the backup {source} is of the log {found.log}, and the one to be replaced is "
-                f"{former.log}: name a backup of that one, or move its file away first"
+                f"the backup {source} is of the log {summary.log}, and the one to be replaced is "
+                f"{replaced.log}: name a backup of that one, or move its file away first"
             )
-        # Ids of this very millisecond may be taken.
+        # Ids of the current millisecond may be in use.
         present_ms = time.time_ns() // 1_000_000 + 1
-        newest_ms = max(found.newest_ms, former.newest_ms)
+        newest_ms = max(summary.newest_ms, replaced.newest_ms)
         if newest_ms >= present_ms:
             raise ConfigurationError(
                 f"this machine's clock is behind the log, which knows of {_shown(newest_ms)}: "
@@ -181,7 +189,7 @@ def _prepared(copied: Path, source: Path, former: _Former) -> Contents:
             (pack_transaction(id_floor(present_ms)), present_ms),
         )
         connection.pragma("journal_mode", "wal")
-        return found
+        return summary
     except apsw.Error as error:
         raise ConfigurationError(
             f"the backup {source} cannot be made a log: {error}; check the disk, or use another one"
@@ -191,32 +199,32 @@ def _prepared(copied: Path, source: Path, former: _Former) -> Contents:
 
 
 def _give_to_owner_of(path: Path, temporary: Path) -> None:
-    """Else the services could not open what an administrator has restored."""
+    """Copy the old log's owner and mode, so that services can open a log restored by root."""
     before, now = path.stat(), temporary.stat()
     if (before.st_uid, before.st_gid) != (now.st_uid, now.st_gid):
         os.chown(temporary, before.st_uid, before.st_gid)
     os.chmod(temporary, before.st_mode & 0o777)
 
 
-def _replace(path: Path, temporary: Path, former: _Former) -> Path | None:
-    """Keep the former log under another name and put the new one in its place."""
+def _replace(path: Path, temporary: Path, replaced: _Former) -> Path | None:
+    """Keep the old log under another name, and move the new one into its place."""
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
-    kept = path.with_name(f"{path.name}.replaced-{stamp}")
-    for end in ("", "-wal", "-journal"):
-        present = path.with_name(path.name + end)
-        if present.exists():
-            os.link(present, kept.with_name(kept.name + end))
+    replaced_path = path.with_name(f"{path.name}.replaced-{stamp}")
+    for suffix in ("", "-wal", "-journal"):
+        existing = path.with_name(path.name + suffix)
+        if existing.exists():
+            os.link(existing, replaced_path.with_name(replaced_path.name + suffix))
     make_durable(path.parent)
-    if not former.is_whole:
-        # Without the files beside it, it could be taken for a sound log that knows less.
+    if not replaced.is_whole:
+        # Without its auxiliary files, it would look like a valid log but lack decisions.
         path.unlink(missing_ok=True)
         make_durable(path.parent)
-    # Those of the former log would be applied to the new one.
+    # SQLite would apply the old log's auxiliary files to the new one.
     remove(path, *BESIDE)
     make_durable(path.parent)
     os.rename(temporary, path)
     make_durable(path.parent)
-    return kept if kept.exists() else None
+    return replaced_path if replaced_path.exists() else None
 
 
 def _shown(unix_ms: int) -> str:

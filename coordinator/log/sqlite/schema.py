@@ -1,19 +1,19 @@
-"""The tables of an SQLite log.
+"""The schema of an SQLite log.
 
-Processes of release 0.1.0 and of newer ones use a file together. So `TABLES` stays as that release
-has it, and what it does not know of stands beside them.
+Processes of release 0.1.0 and of newer releases can share a file. `TABLES` therefore stays as in
+0.1.0, and later additions are separate statements. SQLite stores the SQL text, including comments.
 """
 
 from __future__ import annotations
 
 APPLICATION_ID = 0x53796E63
-"""The letters `Sync`, in the header of every file that is ours."""
+"""The letters `Sync`, in the header of every log file."""
 
 VERSION = 3
-"""In the header too. Lower ones are from before the first release."""
+"""The schema version in the file header. Lower versions predate the first release."""
 
 MOVED = 1000
-"""In its place once the log was copied elsewhere: every program refuses the file."""
+"""The version of a log that was copied elsewhere, which every release rejects."""
 
 TABLES = """
 CREATE TABLE log (
@@ -139,10 +139,9 @@ CREATE TABLE IF NOT EXISTS past (
     past TEXT NOT NULL
 ) WITHOUT ROWID;
 """
-"""Tables that a file of 0.1.0 lacks. Programs that do not know them pass over them, so that they
-need no other version."""
+"""A table that 0.1.0 files lack. Older releases ignore it, so the version is unchanged."""
 
 FINISHED = """-- Forgetting must not pass over all that waits for a database that is away.
 CREATE INDEX IF NOT EXISTS record_finished ON record (id) WHERE unfinished = 0;
 """
-"""Beside the tables too: SQLite keeps it up to date for every program."""
+"""An index that 0.1.0 files lack. SQLite maintains it for older releases too."""

@@ -1,8 +1,8 @@
-"""What each operation of the port is in SQL. Synchronous, and always inside a log transaction.
+"""SQL for the operations of the decision log. All run synchronously inside a transaction.
 
-The meaning is that of `coordinator.log.register`, which the conformance suite compares with this.
-Rows are handed out as they stand; whoever asked decodes them, so that the file is locked no longer
-than needed and an unreadable record is its reader's error only.
+`LogState` defines the semantics, and the conformance suite compares the two. Rows are returned
+undecoded. The caller decodes them, which shortens the time under the file lock and confines a
+decoding error to that caller.
 """
 
 from __future__ import annotations
@@ -50,18 +50,18 @@ from syncpoint.coordinator.model import (
 )
 
 LATER_FORMAT = bytes([codec.FORMAT_VERSION + 1])
-"""What the records of later programs begin with, or something above."""
+"""Lower bound of the first byte of records written in a newer format."""
 
 _COLUMNS = (
     "id, CAST(decision AS BLOB), CAST(unmarked AS BLOB), "
     f"CASE WHEN answer IN ('{Verdict.COMMIT}', '{Verdict.ABORT}', '{AWAITED}') THEN answer "
     "WHEN answer IS NOT NULL THEN 'unreadable' END"
 )
-"""A changed bit can make text of bytes, or of text what is none: nobody stumbles over that."""
+"""The record columns, normalized so that a flipped bit in a type or text cannot fail a query."""
 
 
 class Store:
-    """The tables of a log, seen through one connection inside its current transaction."""
+    """Access to the tables of a log through one connection, inside its current transaction."""
 
     def __init__(self, connection: apsw.Connection, log: LogId) -> None:
         self._connection = connection
@@ -69,12 +69,12 @@ class Store:
         self._log = log
         self._horizon = b""
         self.raised = False
-        """Whether the horizon rises with the current transaction."""
+        """True if the current transaction raises the horizon."""
         self.journals = Journals(connection)
         self.together = Together(connection)
 
     def begin(self) -> None:
-        """To be called first in every transaction: the horizon is compared in the same one."""
+        """Load the horizon. Must be called at the start of every transaction."""
         self._horizon = self._connection.execute("SELECT horizon FROM log").get
         self.raised = False
 
@@ -82,54 +82,54 @@ class Store:
     def horizon(self) -> TransactionId:
         return unpack_transaction(self._horizon)
 
-    def propose(self, new: Insertion) -> Row | BelowHorizon | ClaimHeld | LockGone | None:
-        """None says that the proposal itself was recorded; a row is the record that stands."""
-        if new.takes_keys or new.id < self._horizon:
-            return self._propose_carefully(new)
-        return None if self._insert(new) else self._standing(new.id)
+    def propose(self, encoded: Insertion) -> Row | BelowHorizon | ClaimHeld | LockGone | None:
+        """Record a proposal. Return None on success, else the existing row or the rejection."""
+        if encoded.takes_keys or encoded.id < self._horizon:
+            return self._propose_carefully(encoded)
+        return None if self._insert(encoded) else self._standing(encoded.id)
 
     def _propose_carefully(
-        self, new: Insertion
+        self, encoded: Insertion
     ) -> Row | BelowHorizon | ClaimHeld | LockGone | None:
-        standing = self.read(new.id)
-        if standing is not None:
-            return standing
-        if new.id < self._horizon:
+        existing = self.read(encoded.id)
+        if existing is not None:
+            return existing
+        if encoded.id < self._horizon:
             return BelowHorizon(self.horizon)
-        for claim in new.claims:
+        for claim in encoded.claims:
             holder = self._cursor.execute(
                 "SELECT holder FROM claim WHERE space = ? AND key = ?", (claim.space, claim.key)
             ).get
             if holder is not None:
                 return ClaimHeld(claim, unpack_transaction(holder))
-        taken = self.journals.taken(new.sagas)
-        if taken is not None:
-            return taken
-        for lock in new.locks:
-            named = self._cursor.execute(
+        conflict = self.journals.taken(encoded.sagas)
+        if conflict is not None:
+            return conflict
+        for lock in encoded.locks:
+            current = self._cursor.execute(
                 "SELECT id FROM attempt WHERE space = ? AND key = ?", (LOCKS, lock.name)
             ).get
-            if named != pack_transaction(lock.ticket):
+            if current != pack_transaction(lock.ticket):
                 return LockGone(lock.claim)
-        for claim in dict.fromkeys(new.claims):
+        for claim in dict.fromkeys(encoded.claims):
             self._cursor.execute(
                 "INSERT INTO claim VALUES (?, ?, ?, ?)",
-                (claim.space, claim.key, new.id, new.attachment),
+                (claim.space, claim.key, encoded.id, encoded.attachment),
             )
-        self.journals.begin(new.sagas, awaits=new.id if new.answer == AWAITED else None)
-        self._insert(new)
+        self.journals.begin(encoded.sagas, awaits=encoded.id if encoded.answer == AWAITED else None)
+        self._insert(encoded)
         return None
 
-    def _insert(self, new: Insertion) -> bool:
+    def _insert(self, encoded: Insertion) -> bool:
         self._cursor.execute(
-            "INSERT INTO record VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING", new.row
+            "INSERT INTO record VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING", encoded.row
         )
         return self._connection.changes() == 1
 
     def _standing(self, key: bytes) -> Row:
         row = self.read(key)
         if row is None:
-            raise ProtocolError(f"record {key.hex()} was neither inserted nor does it stand")
+            raise ProtocolError(f"record {key.hex()} was not inserted and does not exist")
         return row
 
     def record_answer(self, key: bytes, answer: Verdict) -> Verdict | None:
@@ -137,7 +137,7 @@ class Store:
         if row is None:
             return None
         if row.answer is None:
-            raise ProtocolError(f"no delegated decision stands under {unpack_transaction(key)}")
+            raise ProtocolError(f"transaction {unpack_transaction(key)} has no delegated decision")
         if row.answer != AWAITED:
             return Verdict(row.answer)
         unfinished = answer is Verdict.COMMIT and bool(row.unmarked)
@@ -150,18 +150,18 @@ class Store:
         return answer
 
     def read(self, key: bytes) -> Row | None:
-        found = self._connection.execute(f"SELECT {_COLUMNS} FROM record WHERE id = ?", (key,))
-        row = found.get  # to its end, or what it has read would hold up the next checkpoint
+        cursor = self._connection.execute(f"SELECT {_COLUMNS} FROM record WHERE id = ?", (key,))
+        row = cursor.get  # exhausts the cursor, which would otherwise block the next checkpoint
         return None if row is None else Row(*row)
 
     def read_key(self, claim: Claim) -> KeyState:
         key = (claim.space, claim.key)
-        named = self._connection.execute(
+        current = self._connection.execute(
             "SELECT id, timeout_ms, member FROM attempt WHERE space = ? AND key = ?", key
         ).get
         attempt = None
-        if named is not None:
-            attempt = Attempt(unpack_transaction(named[0]), named[1], MemberId(named[2]))
+        if current is not None:
+            attempt = Attempt(unpack_transaction(current[0]), current[1], MemberId(current[2]))
         held = self._connection.execute(
             "SELECT holder, attachment, answer FROM claim LEFT JOIN record ON record.id = holder "
             "WHERE space = ? AND key = ?",
@@ -178,8 +178,8 @@ class Store:
         self, claim: Claim, attempt: Attempt, expected: TransactionId | None
     ) -> KeyState:
         state = self.read_key(claim)
-        named = None if state.attempt is None else state.attempt.transaction
-        if state.holder is not None or named != expected:
+        current = None if state.attempt is None else state.attempt.transaction
+        if state.holder is not None or current != expected:
             return state
         self._connection.execute(
             "INSERT OR REPLACE INTO attempt VALUES (?, ?, ?, ?, ?)",
@@ -194,32 +194,32 @@ class Store:
         return KeyState(attempt=attempt)
 
     def attempts(self, space: str, after: str, limit: int) -> dict[str, Attempt]:
-        found = self._connection.execute(
+        rows = self._connection.execute(
             "SELECT key, id, timeout_ms, member FROM attempt WHERE space = ? AND key > ? "
             "ORDER BY key LIMIT ?",
             (space, after, limit),
         )
         return {
             key: Attempt(unpack_transaction(id), timeout_ms, MemberId(member))
-            for key, id, timeout_ms, member in found
+            for key, id, timeout_ms, member in rows
         }
 
     def scan(self, after: bytes, limit: int, *, unfinished_only: bool) -> list[Row]:
-        """Up to `limit` rows after an id, in the order of ids."""
-        which = "unfinished = 1 AND" if unfinished_only else ""
-        found = self._connection.execute(
-            f"SELECT {_COLUMNS} FROM record WHERE {which} id > ? ORDER BY id LIMIT ?",
+        """Return up to `limit` rows after an id, in id order."""
+        condition = "unfinished = 1 AND" if unfinished_only else ""
+        rows = self._connection.execute(
+            f"SELECT {_COLUMNS} FROM record WHERE {condition} id > ? ORDER BY id LIMIT ?",
             (after, limit),
         )
-        return [Row(*row) for row in found]
+        return [Row(*row) for row in rows]
 
     def finish(self, marks: Sequence[Mark]) -> None:
         branches: dict[TransactionId, set[BranchId]] = {}
         for mark in marks:
             branches.setdefault(mark.transaction, set()).add(mark.branch)
         ended = [(pack_transaction(key), pack_branches(sorted(branches[key]))) for key in branches]
-        for left in self.together.finish(ended):
-            self._finish(*left)
+        for unmatched in self.together.finish(ended):
+            self._finish(*unmatched)
 
     def _finish(self, key: bytes, ended: bytes) -> None:
         row = self.read(key)
@@ -243,39 +243,44 @@ class Store:
         before = min(self._horizon, pack_transaction(id_floor(claims_before_ms)))
         no_record = "NOT EXISTS (SELECT 1 FROM record WHERE record.id = claim.holder)"
         no_record += f" AND space <> '{STEPS}'"
-        passing = f"timeout_ms < {LASTING_MS}"
-        for table, taken_by, free in (("claim", "holder", no_record), ("attempt", "id", passing)):
-            old = self._connection.execute(
-                f"SELECT space, key FROM {table} WHERE {taken_by} < ? AND {free} "
+        is_temporary = f"timeout_ms < {LASTING_MS}"
+        for table, taken_by, is_purgeable in (
+            ("claim", "holder", no_record),
+            ("attempt", "id", is_temporary),
+        ):
+            expired = self._connection.execute(
+                f"SELECT space, key FROM {table} WHERE {taken_by} < ? AND {is_purgeable} "
                 f"ORDER BY {taken_by}, space, key LIMIT ?",
                 (before, limit),
-            ).fetchall()  # as a part of the deletion it would make SQLite read the whole table
-            self._connection.executemany(f"DELETE FROM {table} WHERE space = ? AND key = ?", old)
+            ).fetchall()  # as a subquery of the DELETE, this would cause a full table scan
+            self._connection.executemany(
+                f"DELETE FROM {table} WHERE space = ? AND key = ?", expired
+            )
         return deleted
 
     def _forget_records(self, limit: int) -> int:
-        """Delete the oldest finished ones; what cannot be read stays, and holds up no other.
+        """Delete the oldest finished records. An undecodable one stays and blocks no other.
 
-        A damaged one counts as unfinished from then on, so that scans show it. One of a later
-        format is left to the program that wrote it.
+        A damaged record is marked as unfinished, so that scans report it. A record in a newer
+        format is left to the release that wrote it.
         """
-        which = "unfinished = 0 AND decision < ?"
+        condition = "unfinished = 0 AND decision < ?"
         rows = self._connection.execute(
-            f"SELECT {_COLUMNS} FROM record WHERE id < ? AND {which} ORDER BY id LIMIT ?",
+            f"SELECT {_COLUMNS} FROM record WHERE id < ? AND {condition} ORDER BY id LIMIT ?",
             (self._horizon, LATER_FORMAT, limit),
         )
-        found = [Row(*row) for row in rows]
-        for row in found:
+        candidates = [Row(*row) for row in rows]
+        for row in candidates:
             if not is_finished(row, self._log):
                 self._connection.execute("UPDATE record SET unfinished = 1 WHERE id = ?", (row.id,))
-        last = found[-1].id if found else b""
+        last = candidates[-1].id if candidates else b""
         self._connection.execute(
-            f"DELETE FROM record WHERE id <= ? AND {which}", (last, LATER_FORMAT)
+            f"DELETE FROM record WHERE id <= ? AND {condition}", (last, LATER_FORMAT)
         )
         return self._connection.changes()
 
     def register(self, name: str, identity: str, now_ms: int) -> Resource:
-        known = next((each for each in self.resources() if each.name == name), None)
+        known = next((resource for resource in self.resources() if resource.name == name), None)
         if known is not None:
             if known.identity == identity:
                 return known
@@ -290,11 +295,11 @@ class Store:
         return created
 
     def _is_named(self, participant: str) -> bool:
-        """Whether an unfinished record names it; one that cannot be read may name anybody."""
-        found = self._connection.execute(
+        """Return whether an unfinished record refers to the participant. An undecodable one may."""
+        rows = self._connection.execute(
             "SELECT id, CAST(decision AS BLOB) FROM record WHERE unfinished = 1"
         )
-        for key, data in found:
+        for key, data in rows:
             try:
                 decision, _ = codec.decode(data, log=self._log, transaction=unpack_transaction(key))
             except ValueError:
@@ -313,30 +318,30 @@ class Store:
             raise ProtocolError(f"participant {name!r} was swept before it was registered")
 
     def resources(self) -> tuple[Resource, ...]:
-        found = self._connection.execute(
+        rows = self._connection.execute(
             "SELECT name, identity, clear, swept_ms FROM resource ORDER BY rowid"
         )
         return tuple(
             Resource(name, identity, unpack_transaction(clear), swept_ms)
-            for name, identity, clear, swept_ms in found
+            for name, identity, clear, swept_ms in rows
         )
 
-    def remember(self, name: str, past: str) -> None:
-        self._connection.execute("INSERT OR REPLACE INTO past VALUES (?, ?)", (name, past))
+    def remember(self, name: str, value: str) -> None:
+        self._connection.execute("INSERT OR REPLACE INTO past VALUES (?, ?)", (name, value))
 
     def remembered(self) -> dict[str, str]:
-        found = self._connection.execute("SELECT name, past FROM past")
-        return {str(name): str(past) for name, past in found}
+        rows = self._connection.execute("SELECT name, past FROM past")
+        return {str(name): str(value) for name, value in rows}
 
-    def exchange(self, name: str, past: str, expected: str | None) -> str:
+    def exchange(self, name: str, value: str, expected: str | None) -> str:
         execute = self._connection.execute
         if expected is None:
-            execute("INSERT OR IGNORE INTO past VALUES (?, ?)", (name, past))
+            execute("INSERT OR IGNORE INTO past VALUES (?, ?)", (name, value))
         else:
             change = "UPDATE past SET past = ? WHERE name = ? AND past = ?"
-            execute(change, (past, name, expected))
-        found = execute("SELECT past FROM past WHERE name = ?", (name,)).get
-        return "" if found is None else str(found)
+            execute(change, (value, name, expected))
+        stored = execute("SELECT past FROM past WHERE name = ?", (name,)).get
+        return "" if stored is None else str(stored)
 
     def report(self, incident: Incident) -> None:
         kind = None if incident.kind is None else incident.kind.value
@@ -346,13 +351,13 @@ class Store:
         )
 
     def incidents(self) -> tuple[Incident, ...]:
-        found = self._connection.execute(
+        rows = self._connection.execute(
             "SELECT gid, participant, kind, evidence, noticed_ms FROM incident "
             "ORDER BY noticed_ms, rowid"
         )
         return tuple(
             Incident(gid, participant, None if kind is None else EndingKind(kind), evidence, ms)
-            for gid, participant, kind, evidence, ms in found
+            for gid, participant, kind, evidence, ms in rows
         )
 
     def acknowledge(self, gid: str) -> bool:
@@ -370,20 +375,20 @@ class Store:
             "INSERT INTO word VALUES (?, ?, ?, ?, ?) ON CONFLICT (subject) DO NOTHING",
             (word.subject, verdict, word.reason, word.by, word.given_ms),
         )
-        return next(each for each in self.words() if each.subject == word.subject)
+        return next(decision for decision in self.words() if decision.subject == word.subject)
 
     def words(self) -> tuple[Word, ...]:
-        found = self._connection.execute(
+        rows = self._connection.execute(
             "SELECT subject, verdict, reason, given_by, given_ms FROM word ORDER BY given_ms, rowid"
         )
         return tuple(
             Word(subject, None if verdict is None else Verdict(verdict), reason, by, ms)
-            for subject, verdict, reason, by, ms in found
+            for subject, verdict, reason, by, ms in rows
         )
 
 
-def _without(unmarked: bytes, ended: set[bytes]) -> bytes:
-    return b"".join([part for part in _each(unmarked) if part not in ended])
+def _without(pending: bytes, ended: set[bytes]) -> bytes:
+    return b"".join([branch for branch in _each(pending) if branch not in ended])
 
 
 def _each(branches: bytes) -> list[bytes]:

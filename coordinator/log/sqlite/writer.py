@@ -1,12 +1,11 @@
-"""The one thread of a process that uses a log's file, and its queue of batches.
+"""The thread that performs all access to an SQLite log in a process, and its batch queue.
 
-Each batch is a transaction, with one fsync for all who wait, and answers are handed out after its
-commit. The queue is first in, first out; reads go through it too, so they see every answer given
-before.
+Each batch is one transaction with one fsync, and results are delivered after the commit. The queue
+is FIFO and also carries reads, so they see every acknowledged write.
 
-An error of the file fails the whole batch, each caller with a `LogUnavailable` of its own; an error
-of the disk or a damaged file ends the use of the file in this process. While the disk is full, the
-thread looks by itself whether there is room again.
+An SQLite error fails the whole batch, with a separate `LogUnavailable` for each caller. After an
+I/O error or corruption, this process stops using the file. While the disk is full, the thread
+periodically probes for free space.
 """
 
 from __future__ import annotations
@@ -41,20 +40,20 @@ logger = logging.getLogger("syncpoint.log")
 
 LOCK_TIMEOUT_SECONDS = 5.0
 CHECKPOINT_FRAMES = 1_000
-"""About 4 MiB of write-ahead log; a checkpoint then takes a few milliseconds, after the answers."""
+"""About 4 MiB of write-ahead log. A checkpoint takes a few milliseconds and follows delivery."""
 ROOM_SECONDS = 1.0
-"""So often it is looked whether a full disk has room again."""
+"""Seconds between probes for free space while the disk is full."""
 
 
 class Statistics(msgspec.Struct):
-    """Counted since the file was opened; each write transaction is one fsync."""
+    """Counters since the file was opened. Each write transaction is one fsync."""
 
     proposals: int = 0
     write_transactions: int = 0
 
 
 class Writer:
-    """Shared by all logs of this process that are open on one file."""
+    """The writer thread of one file, shared by all logs in this process that have it open."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -62,11 +61,11 @@ class Writer:
         self.forked = False
         self.users = 0
         self.full = ""
-        """Why nothing can be written just now."""
+        """The error message while the disk is full, else empty."""
         self._look_at = 0.0
         self._queue: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
         self._tell: Callable[[], object] = lambda: None
-        """Wakes who waits for the end of the thread."""
+        """Wakes the caller of `release` when the thread ends."""
         self._lock: FileLock | None = None
         self._connection: apsw.Connection | None = None
         self._store: Store | None = None
@@ -78,14 +77,14 @@ class Writer:
         self._suspended = False
         self._frames = 0
         self._checkpoint_at = CHECKPOINT_FRAMES
-        # A daemon, so that a program that forgot to close can end; `_stop_all` then ends it first.
+        # A daemon thread lets a program exit without closing the log; `_stop_all` stops it then.
         self._thread = threading.Thread(
             target=self._run, name=f"decision log {path.name}", daemon=True
         )
 
     @classmethod
     def acquire(cls, path: Path) -> Writer:
-        """The writer of a file, started if it is the first use; to be given back by `release`."""
+        """Return the file's writer, starting it on first use. The caller must `release` it."""
         with _guard:
             reason = _broken_files.get(path)
             if reason is not None:
@@ -99,7 +98,7 @@ class Writer:
             return writer
 
     async def release(self) -> None:
-        """The last user ends the thread: it does what it was given before, and closes the file."""
+        """Release one use. The last one waits until the queue is empty and the file is closed."""
         if self.forked:
             return
         with _guard:
@@ -115,7 +114,7 @@ class Writer:
             self._thread.join()
 
     def refusal(self) -> Exception | None:
-        """Why nothing more is done here, if that is so."""
+        """Return the error for new requests after a fork or a shutdown, else None."""
         if self.forked:
             reason = (
                 "was opened before this process was forked: open one in the child, after the fork"
@@ -124,7 +123,7 @@ class Writer:
         return LogUnavailable(self._closed()) if self._over else None
 
     def perform(self, batch: Batch) -> None:
-        """Have the thread do this after all it was given before; the outcomes are delivered."""
+        """Queue a batch. Its outcomes are delivered to its event loop."""
         self._queue.put(batch)
         if self._over:
             self._refuse_the_rest()
@@ -155,11 +154,11 @@ class Writer:
             with _guard:
                 _running.discard(self)
             self._refuse_the_rest()
-            with contextlib.suppress(RuntimeError):  # a closed loop: nobody waits
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
                 self._tell()
 
     def _next(self) -> Batch | None:
-        """What is asked next; while the disk is full, others may have to make room for it."""
+        """Wait for the next batch. While the disk is full, probe for free space meanwhile."""
         while self.full:
             seconds = self._look_at - time.monotonic()
             if seconds <= 0:
@@ -171,7 +170,7 @@ class Writer:
         return self._queue.get()
 
     def _look_for_room(self) -> None:
-        """Write what changes nothing."""
+        """Test for free space with a write that changes nothing."""
         self._look_at = time.monotonic() + ROOM_SECONDS
         try:
             self._open()
@@ -180,17 +179,17 @@ class Writer:
         except apsw.Error as error:
             self._reason(error)
         except TransactionError:
-            return  # whoever asks next is told
+            return  # the next request reports the error
         else:
             self._has_written()
 
     def _has_written(self) -> None:
         if self.full:
             self.full = ""
-            self._note(logging.INFO, "room-again", "there is room again")
+            self._note(logging.INFO, "room-again", "disk space is available again")
 
     def _perform(self, batch: Batch) -> Sequence[object]:
-        """One outcome for each job."""
+        """Run a batch, and return one outcome per job."""
         jobs = batch.jobs
         try:
             self._open()
@@ -203,27 +202,27 @@ class Writer:
             reason = self._reason(error)
             if self.full != reason:
                 return [unavailable(reason, error) for _ in jobs]
-            nothing = file.is_definite(error)
-            return [full(reason, error, nothing_written=nothing) for _ in jobs]
+            is_uncommitted = file.is_definite(error)
+            return [full(reason, error, nothing_written=is_uncommitted) for _ in jobs]
         except Exception as error:
             self._note(logging.ERROR, "batch-failed", "a batch failed", exc_info=error)
             return [unavailable(f"a batch of {self.path} failed: {error}", error) for _ in jobs]
 
     def _open(self) -> None:
-        """Open the file unless it is open. Runs in the writer's thread, as all use of it does."""
+        """Open the file unless it is open. Like all file access, this runs in the writer thread."""
         if self._connection is not None or self._broken is not None:
             return
         file.check_place(self.path)
         if (kind := unknown_file_system(self.path)) is not None:
-            why = f"it is {file.perhaps_on_network(kind)}; {file.ON_A_DISK}"
-            self._note(logging.WARNING, "unknown-file-system", why, kind=kind)
+            message = f"it is {file.perhaps_on_network(kind)}; {file.ON_A_DISK}"
+            self._note(logging.WARNING, "unknown-file-system", message, kind=kind)
         lock_path = self.path.with_name(self.path.name + ".lock")
         try:
             self._lock = self._lock or FileLock(lock_path)
         except OSError as error:
             raise ConfigurationError(
                 f"the decision log {self.path} cannot be used: {lock_path} cannot be opened for "
-                f"writing ({error.strerror}); give this user the right to write in that directory"
+                f"writing ({error.strerror}); give this user permission to write in that directory"
             ) from error
         self._lock.acquire(LOCK_TIMEOUT_SECONDS)
         try:
@@ -234,8 +233,8 @@ class Writer:
             self._whereabouts = Whereabouts(self.path, self._lock)
             self._store = Store(self._connection, self._identity.id)
             self._connection.set_wal_hook(self._count_frames)
-            if file.REPLACED in (noted := self._lock.noted()):
-                self._lock.note(noted.partition(file.REPLACED)[0])
+            if file.REPLACED in (note := self._lock.noted()):
+                self._lock.note(note.partition(file.REPLACED)[0])
         finally:
             self._lock.release()
 
@@ -245,7 +244,7 @@ class Writer:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[tuple[apsw.Connection, Store]]:
-        """The open file, which no other process writes meanwhile."""
+        """Hold the file lock, and yield the open connection and its store."""
         connection, store, lock = self._connection, self._store, self._lock
         if self._broken is not None:
             raise LogUnavailable(self._broken)
@@ -291,15 +290,15 @@ class Writer:
             )
 
     def _outcome(self, job: Job, connection: apsw.Connection, store: Store) -> object:
-        work = job.work
-        if isinstance(work, Insertion):
-            return store.propose(work)
-        if work is None:
+        operation = job.work
+        if isinstance(operation, Insertion):
+            return store.propose(operation)
+        if operation is None:
             return self._identity
-        # An exception that is not the file's is the caller's alone: it undoes this work only.
+        # An exception that is not from SQLite affects only this job, and undoes only its changes.
         connection.execute("SAVEPOINT work")
         try:
-            outcome = work(store)
+            outcome = operation(store)
         except apsw.Error:
             raise
         except Exception as error:
@@ -328,16 +327,16 @@ class Writer:
             self._lock.note(file.replaced_note(log, horizon, inode))
 
     def _reason(self, error: apsw.Error) -> str:
-        """What to tell the callers of a failed batch; a fatal error ends the use of the file."""
-        number = self._connection.system_errno if self._connection is not None else 0
-        if file.is_disk_full(error, number):
+        """Return the message for a failed batch. A fatal error also stops all use of the file."""
+        system_errno = self._connection.system_errno if self._connection is not None else 0
+        if file.is_disk_full(error, system_errno):
             reason = f"the disk of the decision log {self.path} is full: make space"
             if not self.full:
                 self.full = reason
                 self._note(logging.WARNING, "full", "its disk is full: make space")
             self._look_at = time.monotonic() + ROOM_SECONDS
             return reason
-        if not file.is_fatal(error, number):
+        if not file.is_fatal(error, system_errno):
             return f"the decision log {self.path} did not answer: {error}"
         reason = (
             f"the decision log {self.path} had an error of its disk, or is damaged ({error}): "
@@ -357,7 +356,7 @@ class Writer:
         self._connection = self._store = None
 
     def _checkpoint(self) -> None:
-        """Copy the write-ahead log into the file, as far as no reader needs it."""
+        """Copy the write-ahead log into the main file, as far as active readers allow."""
         if self._connection is None or self._lock is None:
             return
         self._checkpoint_at = self._frames + CHECKPOINT_FRAMES
@@ -372,13 +371,13 @@ class Writer:
             return
         except Exception as error:
             self._note(logging.WARNING, "no-checkpoint", f"no checkpoint: {error}")
-            return  # the next one will do
+            return  # the next checkpoint catches up
         self._frames = 0
         if total == copied:
             self._checkpoint_at = CHECKPOINT_FRAMES
 
-    def _note(self, level: int, what: str, why: str, **fields: Any) -> None:
-        log_event(logger, level, what, "%s: %s", self.path, why, path=str(self.path), **fields)
+    def _note(self, level: int, event: str, message: str, **fields: Any) -> None:
+        log_event(logger, level, event, "%s: %s", self.path, message, path=str(self.path), **fields)
 
     def _close(self) -> None:
         connection, lock = self._connection, self._lock
@@ -393,11 +392,11 @@ class Writer:
             lock.close()
 
     def suspend(self) -> None:
-        """Before a fork: wait for what is being written, and close the file.
+        """Wait for the current batch and close the file, before a fork.
 
-        SQLite keeps its knowledge of locks in the process. A child that inherited it would believe
-        that it has the locks of its parent, and what it then wrote could be lost: nothing of SQLite
-        may be open at a fork, also not where the child opens a log of its own.
+        SQLite tracks its locks in process memory. A child that inherited that state would assume
+        that it holds its parent's locks, and could lose writes. No SQLite connection may be open
+        during a fork, even if the child opens its own log.
         """
         self._in_use.acquire()
         if self._connection is not None:
@@ -406,11 +405,11 @@ class Writer:
             self._suspended = True
 
     def resume(self) -> None:
-        """After a fork, in the parent: the next batch opens the file again."""
+        """Resume in the parent after a fork. The next batch reopens the file."""
         self._in_use.release()
 
     def abandon(self) -> None:
-        """After a fork, in the child: the parent's lock must not be kept alive here."""
+        """Disable the writer in a forked child, which must not keep the parent's lock alive."""
         self.forked = True
         if self._lock is not None:
             self._lock.close()
@@ -423,14 +422,14 @@ _broken_files: dict[Path, str] = {}
 
 
 def _stop_all() -> None:
-    """At the end of the interpreter: a thread that then still ran could not end well."""
+    """Stop all writer threads at exit, since they cannot finish cleanly during finalization."""
     for writer in list(_running):
         writer._queue.put(None)
         writer._thread.join()
 
 
 def _before_fork() -> None:
-    _guard.acquire()  # nobody holds it who waits for a writer
+    _guard.acquire()  # its holders never wait for a writer, so this cannot deadlock
     for writer in _running:
         writer.suspend()
 

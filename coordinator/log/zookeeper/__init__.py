@@ -1,4 +1,4 @@
-"""A decision log in ZooKeeper, shared by the processes of many machines; see `log`."""
+"""Decision log in ZooKeeper, shared by processes on many machines."""
 
 from __future__ import annotations
 

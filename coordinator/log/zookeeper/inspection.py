@@ -14,45 +14,50 @@ from syncpoint.coordinator.zookeeper.status import ServerStatus, ask_status
 _SECONDS = 2.0
 _VERSION_LEAST = (3, 8)
 _MANY_NODES = 1_000_000
-"""With 600 bytes each they fill more than half of the heap that a server has by default."""
+"""At 600 bytes each, this many znodes fill more than half of a server's default heap."""
 
 Answer = ServerStatus | str | None
-"""What a server said, or why it did not answer; None if it answers no strangers."""
+"""A server's status, the reason why it is unreachable, or None if it rejects status queries."""
 
 
-async def look_at_servers(place: ZooKeeperPlace) -> list[Finding]:
-    asked = (_ask(endpoint, place) for endpoint in place.endpoints)
-    answers = await asyncio.gather(*asked)
-    return list(findings_of(dict(zip(place.endpoints, answers, strict=True))))
+async def look_at_servers(location: ZooKeeperPlace) -> list[Finding]:
+    """Query the status of every server and return the findings."""
+    queries = (_ask(endpoint, location) for endpoint in location.endpoints)
+    results = await asyncio.gather(*queries)
+    return list(findings_of(dict(zip(location.endpoints, results, strict=True))))
 
 
-async def _ask(endpoint: str, place: ZooKeeperPlace) -> Answer:
+async def _ask(endpoint: str, location: ZooKeeperPlace) -> Answer:
     try:
-        return await ask_status(endpoint, place, _SECONDS)
+        return await ask_status(endpoint, location, _SECONDS)
     except (OSError, TimeoutError) as error:
         return one_line(error) or f"no answer within {_SECONDS:g} s"
 
 
-def findings_of(answers: Mapping[str, Answer]) -> Iterator[Finding]:
-    """By endpoint, what was answered."""
-    for endpoint, answer in answers.items():
-        if isinstance(answer, str):
-            message = f"{endpoint} cannot be reached: {answer}"
+def findings_of(results: Mapping[str, Answer]) -> Iterator[Finding]:
+    """Yield the findings for the status results, which are keyed by endpoint."""
+    for endpoint, result in results.items():
+        if isinstance(result, str):
+            message = f"{endpoint} cannot be reached: {result}"
             fix = "start it, or take it out of the log's URL: the loss of another one stops the log"
             yield Finding("servers", Level.NOTE, message, fix)
-    told = {endpoint: each for endpoint, each in answers.items() if isinstance(each, ServerStatus)}
-    for endpoint, status in told.items():
+    statuses = {
+        endpoint: value for endpoint, value in results.items() if isinstance(value, ServerStatus)
+    }
+    for endpoint, status in statuses.items():
         if status.version < _VERSION_LEAST:
             version = ".".join(map(str, status.version))
             message = f"{endpoint} is ZooKeeper {version}: a log needs 3.8 or later"
-            yield must("version", message, "upgrade it, or name another place in the log's URL")
-    if any(status.mode == "standalone" for status in told.values()):
+            yield must("version", message, "upgrade it, or use another location in the log's URL")
+    if any(status.mode == "standalone" for status in statuses.values()):
         message = "a single server holds the log: it is lost with that machine"
         yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
-    elif told:
-        shown = ", ".join(f"{endpoint} ({status.mode})" for endpoint, status in told.items())
-        yield Finding("servers", Level.OK, f"ZooKeeper at {shown}")
-    nodes = max((status.nodes for status in told.values()), default=0)
+    elif statuses:
+        servers = ", ".join(f"{endpoint} ({status.mode})" for endpoint, status in statuses.items())
+        yield Finding("servers", Level.OK, f"ZooKeeper at {servers}")
+    nodes = max((status.nodes for status in statuses.values()), default=0)
     if nodes > _MANY_NODES:
-        message = f"{nodes} nodes of all its users take over {nodes * 600 // 1_000_000} MB of heap"
-        yield Finding("space", Level.NOTE, message, "give every server more (-Xmx)")
+        message = (
+            f"{nodes} znodes of all applications take over {nodes * 600 // 1_000_000} MB of heap"
+        )
+        yield Finding("space", Level.NOTE, message, "increase the heap of every server (-Xmx)")

@@ -1,4 +1,4 @@
-"""A decision log in ZooKeeper: an answer is given when a majority of its servers has it on disk."""
+"""Decision log in ZooKeeper. A write is acknowledged once a majority has it on disk."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
 
 
 class ZooKeeperLog(SilentLog):
-    """A log in ZooKeeper."""
+    """A decision log below a path in ZooKeeper."""
 
     place: ZooKeeperPlace
 
-    def __init__(self, place: ZooKeeperPlace) -> None:
-        super().__init__(place, place.prefix)
+    def __init__(self, location: ZooKeeperPlace) -> None:
+        super().__init__(location, location.prefix)
 
     def _connect(self) -> ZooKeeper:
         return ZooKeeper(self.place)
 
-    async def _look_at_servers(self, keys: ZooKeeper) -> list[Finding]:
+    async def _look_at_servers(self, client: ZooKeeper) -> list[Finding]:
         return await inspection.look_at_servers(self.place)
