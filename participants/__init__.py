@@ -1,4 +1,4 @@
-"""Adapters: resources that can take part in a transaction, a module or a package each."""
+"""Participant adapters: one module or package for each kind of transactional resource."""
 
 from __future__ import annotations
 

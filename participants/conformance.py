@@ -1,4 +1,4 @@
-"""What every participant promises, as checks that run against yours.
+"""Conformance checks that every participant adapter must pass.
 
     class Harness:                       # see the protocol below
         ...
@@ -7,8 +7,9 @@
     async def test_conformance(check):
         await check(Harness())
 
-A check fails with `AssertionError`. It leaves nothing prepared when it passes. Each opens its own
-participants; `trial` runs a body in a transaction that the check then ends by hand.
+Each check takes a `Harness`, opens its own participants and raises `AssertionError` on failure. A
+check that passes leaves nothing prepared. `trial` runs a block in a transaction whose branches the
+check then finishes itself.
 """
 
 from __future__ import annotations
@@ -44,23 +45,31 @@ TRIAL_SECONDS = 30.0
 
 
 class Harness(Protocol):
-    """How the checks reach a resource. One harness is one resource, empty at first."""
+    """Gives the checks access to one resource, which must start empty."""
 
     def participant(self) -> Participant:
-        """A new, closed participant on the resource, as another process would have it."""
+        """Return a new, unopened participant for the resource, as another process would create."""
 
     async def write(self, participant: Participant) -> None:
-        """Write one thing more, in the running transaction."""
+        """Write one more item in the current transaction.
+
+        Args:
+            participant: The participant to write through.
+        """
 
     async def read(self, participant: Participant) -> None:
-        """Read something and write nothing, in the running transaction."""
+        """Read, without writing, in the current transaction.
+
+        Args:
+            participant: The participant to read through.
+        """
 
     async def count(self) -> int:
-        """How many writes are committed, seen from outside."""
+        """Return the number of committed writes, as seen from outside any transaction."""
 
 
 class TrialTransaction:
-    """Stands in for an asynchronous `GlobalTransaction` where a check plays the coordinator."""
+    """Stand-in for an asynchronous `GlobalTransaction` when a check acts as the coordinator."""
 
     blocking = False
     outer = None
@@ -82,7 +91,7 @@ class TrialTransaction:
             raise TransactionError(f"{verb} is synchronous, but the trial is not")
 
     async def admit(self) -> None:
-        """There is no gate: a trial has the resource for itself."""
+        """Do nothing: a trial has no concurrency limit."""
 
     def before_commit(self, call: BeforeCommit) -> None:
         self.hooks.before_commit.append(call)
@@ -111,7 +120,14 @@ class TrialTransaction:
 
 
 def binding(log: LogId | None = None) -> Binding:
-    """For a log of its own unless one is named."""
+    """Create a binding for a new member.
+
+    Args:
+        log: The decision log id. Defaults to a random one.
+
+    Returns:
+        A binding to pass to `Participant.open`.
+    """
     return Binding(
         log or LogId(secrets.token_hex(8)), MemberId(secrets.token_hex(8)), "conformance"
     )
@@ -119,7 +135,15 @@ def binding(log: LogId | None = None) -> Binding:
 
 @asynccontextmanager
 async def opened(harness: Harness, bound: Binding) -> AsyncIterator[Participant]:
-    """A participant, open as long as the block runs."""
+    """Open a participant for the duration of the block.
+
+    Args:
+        harness: Creates the participant.
+        bound: The binding to open it with.
+
+    Yields:
+        The open participant.
+    """
     participant = harness.participant()
     await participant.open(bound)
     try:
@@ -130,19 +154,36 @@ async def opened(harness: Harness, bound: Binding) -> AsyncIterator[Participant]
 
 @asynccontextmanager
 async def trial(bound: Binding, seconds: float = TRIAL_SECONDS) -> AsyncIterator[TrialTransaction]:
-    """Run the block in a transaction; leaving it closes enlistment and ends nothing."""
+    """Run the block in a trial transaction. On exit, enlistment closes but branches stay open.
+
+    Args:
+        bound: The binding that the participants were opened with.
+        seconds: The transaction timeout.
+
+    Yields:
+        The transaction.
+    """
     transaction = TrialTransaction(bound, seconds)
-    former = enter(cast(GlobalTransaction, transaction))
+    previous = enter(cast(GlobalTransaction, transaction))
     try:
         yield transaction
         await transaction.hooks.run_before_commit()
     finally:
         transaction.is_over = True
-        leave(former)
+        leave(previous)
 
 
 async def prepared(harness: Harness, participant: Participant, bound: Binding) -> Branch:
-    """A branch that wrote one thing and voted PREPARED, with its token."""
+    """Write one item in a new branch and prepare it.
+
+    Args:
+        harness: Performs the write.
+        participant: An open participant.
+        bound: The binding it was opened with.
+
+    Returns:
+        The prepared branch, with its token.
+    """
     async with trial(bound) as transaction:
         await harness.write(participant)
     branch = transaction.branch
@@ -152,7 +193,7 @@ async def prepared(harness: Harness, participant: Participant, bound: Binding) -
 
 
 async def check_commits(harness: Harness) -> None:
-    """A prepared write is invisible, then committed; committing again changes nothing."""
+    """Check that a prepared write is invisible until committed, and that commit is idempotent."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
@@ -164,20 +205,20 @@ async def check_commits(harness: Harness) -> None:
 
 
 async def check_rolls_back(harness: Harness) -> None:
-    """Rolled back prepared or not, nothing remains; repeating it changes nothing."""
+    """Check that rollback discards prepared and unprepared work, and is idempotent."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
         async with trial(bound) as transaction:
             await harness.write(participant)
-        for each in (branch, branch, transaction.branch, transaction.branch):
-            assert await participant.rollback(each) == FINISHED
+        for target in (branch, branch, transaction.branch, transaction.branch):
+            assert await participant.rollback(target) == FINISHED
         assert await harness.count() == 0
         assert list(await participant.recover()) == []
 
 
 async def check_rollback_of_unknown_is_finished(harness: Harness) -> None:
-    """A branch that never was is rolled back already."""
+    """Check that rolling back an unknown branch returns FINISHED."""
     bound = binding()
     async with opened(harness, bound) as participant:
         async with trial(bound) as transaction:
@@ -186,7 +227,7 @@ async def check_rollback_of_unknown_is_finished(harness: Harness) -> None:
 
 
 async def check_commit_of_rolled_back_is_heuristic(harness: Harness) -> None:
-    """Told to commit what somebody rolled back, it says so instead of FINISHED."""
+    """Check that committing a rolled-back branch reports a heuristic outcome."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
@@ -197,7 +238,7 @@ async def check_commit_of_rolled_back_is_heuristic(harness: Harness) -> None:
 
 
 async def check_rollback_of_committed_is_heuristic(harness: Harness) -> None:
-    """Told to roll back what was committed, it says so instead of FINISHED."""
+    """Check that rolling back a committed branch reports a heuristic commit."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
@@ -208,29 +249,29 @@ async def check_rollback_of_committed_is_heuristic(harness: Harness) -> None:
 
 
 async def check_recover_shows_only_ours(harness: Harness) -> None:
-    """Branches of other logs are never shown."""
+    """Check that `recover` never returns branches of other decision logs."""
     bound, foreign = binding(), binding()
     async with opened(harness, bound) as participant, opened(harness, foreign) as other:
         branch = await prepared(harness, participant, bound)
-        assert [found.xid for found in await participant.recover()] == [branch.xid]
+        assert [recovered.xid for recovered in await participant.recover()] == [branch.xid]
         assert list(await other.recover()) == []
         assert await participant.rollback(branch) == FINISHED
         assert list(await participant.recover()) == []
 
 
 async def check_prepared_survives_reopening(harness: Harness) -> None:
-    """Another process finds the prepared branch and commits it."""
+    """Check that another process can recover and commit a prepared branch."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
     async with opened(harness, binding(bound.log)) as participant:
-        assert [found.xid for found in await participant.recover()] == [branch.xid]
+        assert [recovered.xid for recovered in await participant.recover()] == [branch.xid]
         assert await participant.commit(branch) == FINISHED
     assert await harness.count() == 1
 
 
 async def check_identity_is_the_same_for_all(harness: Harness) -> None:
-    """Two participants on one resource give one identity, also after reopening."""
+    """Check that all participants on one resource report one identity, even after reopening."""
     first, second = harness.participant(), harness.participant()
     identities = {await first.open(binding()), await second.open(binding())}
     await first.close()
@@ -241,7 +282,7 @@ async def check_identity_is_the_same_for_all(harness: Harness) -> None:
 
 
 async def check_reading_votes_read_only(harness: Harness) -> None:
-    """What wrote nothing is not prepared, and is ended by commit, repeatedly, by anyone."""
+    """Check that a branch without writes votes READ_ONLY and can be committed repeatedly."""
     bound = binding()
     async with opened(harness, bound) as participant:
         async with trial(bound) as transaction:
@@ -255,19 +296,19 @@ async def check_reading_votes_read_only(harness: Harness) -> None:
 
 
 async def check_six_may_commit_at_once(harness: Harness) -> None:
-    """Six callers in two processes commit one branch, and all are told that it is finished."""
+    """Check that six concurrent commits of one branch from two participants all finish."""
     bound = binding()
     async with opened(harness, bound) as participant, opened(harness, bound) as other:
         branch = await prepared(harness, participant, bound)
         endings = await asyncio.gather(
-            *(_until_answered(each.commit, branch) for each in (participant, other) * 3)
+            *(_until_answered(target.commit, branch) for target in (participant, other) * 3)
         )
         assert [ending.kind for ending in endings] == [EndingKind.FINISHED] * 6, endings
         assert await harness.count() == 1
 
 
 async def check_prepare_of_unknown_votes_no(harness: Harness) -> None:
-    """Who has no work under the name cannot promise anything."""
+    """Check that preparing an unknown branch votes ABORTED, with a reason."""
     bound = binding()
     async with opened(harness, bound) as participant:
         async with trial(bound) as transaction:
@@ -277,20 +318,20 @@ async def check_prepare_of_unknown_votes_no(harness: Harness) -> None:
 
 
 async def check_no_work_after_the_end(harness: Harness) -> None:
-    """A stray task that works on after the vote is refused, and nothing of it is committed."""
+    """Check that a stray task's write after the vote is rejected and never committed."""
     bound = binding()
     async with opened(harness, bound) as participant:
-        go_on = asyncio.Event()
+        proceed = asyncio.Event()
 
         async def stray() -> None:
-            await go_on.wait()
+            await proceed.wait()
             await harness.write(participant)
 
         async with trial(bound) as transaction:
             await harness.write(participant)
             task = asyncio.create_task(stray())
         vote = await participant.prepare(transaction.branch.xid)
-        go_on.set()
+        proceed.set()
         (error,) = await asyncio.gather(task, return_exceptions=True)
         assert isinstance(error, TransactionError), error
         branch = Branch(transaction.branch.xid, participant.name, vote.token)
@@ -299,7 +340,7 @@ async def check_no_work_after_the_end(harness: Harness) -> None:
 
 
 async def check_work_outside_a_transaction_is_refused(harness: Harness) -> None:
-    """There is no transaction to take part in, and nothing is written."""
+    """Check that a write outside a transaction is rejected and has no effect."""
     async with opened(harness, binding()) as participant:
         try:
             await harness.write(participant)
@@ -311,7 +352,7 @@ async def check_work_outside_a_transaction_is_refused(harness: Harness) -> None:
 
 
 async def check_one_phase(harness: Harness) -> None:
-    """Who offers one phase commits in it; a branch without work is not committed."""
+    """Check one-phase commit, if supported: it commits open work and aborts an unknown branch."""
     bound = binding()
     async with opened(harness, bound) as participant:
         if not isinstance(participant, OnePhase):
@@ -326,7 +367,7 @@ async def check_one_phase(harness: Harness) -> None:
 
 
 async def _until_answered(end: Callable[[Branch], Awaitable[Ending]], branch: Branch) -> Ending:
-    """As the engine does: an exception means that the same call may be made again."""
+    """Retry a commit or rollback after any exception, as the engine does."""
     async with asyncio.timeout(TRIAL_SECONDS):
         while True:
             try:

@@ -1,8 +1,8 @@
-"""A participant in memory: a key-value store with prepared branches, for tests of services.
+"""In-memory key-value participant with prepared branches, for testing services.
 
-It behaves as a database does: writes are seen by their own transaction at once and by others after
-the commit, a key that another branch has written is refused at once (retryable) instead of waited
-for, and prepared branches survive `close`, as they would survive a restart. Several participants
+It behaves like a database. A transaction sees its own writes immediately, and others see them after
+the commit. Prepared branches survive `close`, as they would survive a restart. Writing a key that
+another branch has written fails with a retryable error instead of blocking. Several participants
 may share a `MemoryStore`, as several processes share a database.
 """
 
@@ -36,7 +36,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 
 class MemoryStore:
-    """What a disk would keep of a `Memory`: the committed values and the prepared branches."""
+    """The durable state of a `Memory`: its committed values and prepared branches."""
 
     def __init__(self) -> None:
         self.identity = f"memory:{uuid4()}"
@@ -47,33 +47,43 @@ class MemoryStore:
 
 
 class BlockingMemory:
-    """`put` and `get` for a synchronous transaction; see `Memory`."""
+    """Synchronous API of `Memory`."""
 
     def __init__(self, memory: Memory) -> None:
         self._memory = memory
 
     def put(self, key: str, value: Any) -> None:
+        """Write a value in the current synchronous transaction. See `Memory.put`."""
         transaction = required(f"{self._memory.name}.blocking.put()", blocking=True)
         transaction.run(self._memory._put(transaction, key, value))
 
     def get(self, key: str) -> Any:
+        """Read a value in the current synchronous transaction. See `Memory.get`."""
         transaction = required(f"{self._memory.name}.blocking.get()", blocking=True)
         return transaction.run(self._memory._get(transaction, key))
 
 
 class Memory:
-    """A key-value store in memory, as a participant. Putting `None` deletes the key."""
+    """An in-memory key-value store that participates in transactions.
+
+    Args:
+        name: The participant's name.
+        store: State to share with other participants. Defaults to a new, empty store.
+
+    Raises:
+        ConfigurationError: The name is empty.
+    """
 
     def __init__(self, name: str, store: MemoryStore | None = None) -> None:
         if not name:
-            raise ConfigurationError("a participant has a name, such as 'stock'")
+            raise ConfigurationError("a participant needs a name, such as 'stock'")
         self._name = name
         self.blocking = BlockingMemory(self)
-        """The same verbs for synchronous callers."""
+        """The synchronous API."""
         self.store = store or MemoryStore()
         self._binding: Binding | None = None
         self._process = 0
-        # Keyed by the object: asking a transaction for its id makes its commit a recorded one.
+        # Keyed by the object, because reading a transaction's id forces its commit to be logged.
         self._xids: dict[GlobalTransaction, Xid] = {}
         self._open: dict[BranchId, dict[str, Any]] = {}
 
@@ -87,20 +97,35 @@ class Memory:
         return dict(self.store.committed)
 
     def put(self, key: str, value: Any) -> Coroutine[Any, Any, None]:
-        """Write in the running transaction.
+        """Write a value in the current transaction.
 
-        Raises `TransactionError` outside a transaction, and `TransactionAborted` (retryable) when a
-        branch that has not ended has written the key.
+        Args:
+            key: The key.
+            value: The new value, or None to delete the key.
+
+        Raises:
+            TransactionError: No transaction is active.
+            TransactionAborted: An unfinished branch has written the key. Retryable.
         """
         transaction = required(f"{self._name}.put()", blocking=False)
-        asked = self._put(transaction, key, value)
-        return transaction.hooks.handed_out.verb(f"{self._name}.put", asked)
+        coroutine = self._put(transaction, key, value)
+        return transaction.hooks.handed_out.verb(f"{self._name}.put", coroutine)
 
     def get(self, key: str) -> Coroutine[Any, Any, Any]:
-        """Read in the running transaction: its own write, or the committed value, or None."""
+        """Read a value in the current transaction.
+
+        Args:
+            key: The key.
+
+        Returns:
+            The transaction's own write, or else the committed value, or else None.
+
+        Raises:
+            TransactionError: No transaction is active.
+        """
         transaction = required(f"{self._name}.get()", blocking=False)
-        asked = self._get(transaction, key)
-        return transaction.hooks.handed_out.verb(f"{self._name}.get", asked)
+        coroutine = self._get(transaction, key)
+        return transaction.hooks.handed_out.verb(f"{self._name}.get", coroutine)
 
     async def _put(self, transaction: GlobalTransaction, key: str, value: Any) -> None:
         branch = await self._enlist(transaction)
@@ -117,14 +142,14 @@ class Memory:
 
     async def open(self, binding: Binding) -> str:
         if self._binding is not None and self._process != os.getpid():
-            await self.close()  # what was open belongs to the parent of this forked process
+            await self.close()  # the open state was inherited through a fork
         if self._binding is not None:
             raise ConfigurationError(f"participant {self._name!r} is open already")
         self._binding, self._process = binding, os.getpid()
         return self.store.identity
 
     async def close(self) -> None:
-        """Roll back what is open; prepared branches stay."""
+        """Roll back the open branches. Prepared branches remain."""
         self._binding = None
         for branch in list(self._open):
             self._release(branch)
@@ -215,5 +240,5 @@ class Memory:
 
     def _close_work(self, branch: BranchId) -> None:
         self._open.pop(branch, None)
-        for transaction in [each for each, xid in self._xids.items() if xid.branch == branch]:
+        for transaction in [key for key, xid in self._xids.items() if xid.branch == branch]:
             del self._xids[transaction]

@@ -1,4 +1,4 @@
-"""Services that call each other over HTTP as participants of one transaction."""
+"""Propagate transactions across services that call each other over HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""For FastAPI, Starlette, Django's ASGI and whatever else speaks ASGI 3."""
+"""Middleware for FastAPI, Starlette, Django and any other ASGI 3 application."""
 
 from __future__ import annotations
 
@@ -37,14 +37,21 @@ _FENCE = FENCE_HEADER.lower().encode()
 
 
 class TransactionMiddleware:
-    """`app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=secret)`.
+    """ASGI middleware that joins the caller's transaction.
 
-    A request that carries a transaction runs in it, and functions with `@coordinator.transactional`
-    join it. When the answer is complete, their work is prepared, and the votes are sent with the
-    answer. Other requests are left alone: each function does what its `propagation` says. The
-    coordinator must be open on the event loop of the application.
+        app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=secret)
 
-    Raises `ConfigurationError` for a secret that is too short.
+    A request with a transaction header runs in that transaction, and `@coordinator.transactional`
+    functions join it. When the response is complete, their work is prepared and the votes are sent
+    with it. Other requests pass through, and each function follows its own `propagation`.
+
+    Args:
+        app: The ASGI application.
+        coordinator: The service's coordinator. It must be open on the application's event loop.
+        secret: The secret that all services of the cluster share.
+
+    Raises:
+        ConfigurationError: The secret is too short, or `coordinator` is not a `Coordinator`.
     """
 
     def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
@@ -64,63 +71,63 @@ class TransactionMiddleware:
             await self._call(header, scope, receive, send)
 
     async def _is_let_in(self, fence: str | None, send: Send) -> bool:
-        """Who has lost the lock under which it calls is refused."""
+        """Reject a caller that has lost its lock. Returns whether the request may proceed."""
         try:
             await self._called.refuse_former_holder(fence)
-        except CallRefused as refused:
-            await _refuse(send, refused)
+        except CallRefused as rejected:
+            await _refuse(send, rejected)
             return False
         return True
 
     async def _call(self, header: str, scope: Any, receive: Receive, send: Send) -> None:
         try:
             transaction, call = self._called.begin(header, _header(scope, b"traceparent"))
-        except CallRefused as refused:
-            await _refuse(send, refused)
+        except CallRefused as rejected:
+            await _refuse(send, rejected)
             return
-        answer = _WaitingAnswer(self._called, transaction, call, send)
+        response = _WaitingAnswer(self._called, transaction, call, send)
         token = enter(transaction)
         try:
-            async with asyncio.timeout_at(transaction.deadline) as answer.timer:
-                await self._app(scope, receive, answer.send)
-            if not answer.has_left:
-                raise ConfigurationError("the application returned without a complete answer")
+            async with asyncio.timeout_at(transaction.deadline) as response.timer:
+                await self._app(scope, receive, response.send)
+            if not response.has_left:
+                raise ConfigurationError("the application returned without a complete response")
         except BaseException as error:
-            if not answer.has_left:
-                await answer.fail(error)
+            if not response.has_left:
+                await response.fail(error)
             raise
         finally:
             leave(token)
 
-    async def _second_phase(self, carried: bool, receive: Receive, send: Send) -> None:
+    async def _second_phase(self, has_call_header: bool, receive: Receive, send: Send) -> None:
         body = b""
         while True:
             message = await receive()
             if message["type"] != "http.request":
-                return  # the caller has gone, and will ask again
+                return  # the caller disconnected and will retry
             body += message.get("body", b"")
             if not message.get("more_body", False):
                 break
         try:
-            text = await self._called.second_phase(body, carried=carried)
-        except CallRefused as refused:
-            await _refuse(send, refused)
+            text = await self._called.second_phase(body, carried=has_call_header)
+        except CallRefused as rejected:
+            await _refuse(send, rejected)
             return
         headers = [(b"content-type", b"text/plain"), (_VOTES, PROBE.encode())]
         await _send(send, 200, headers, text.encode())
 
 
 class _WaitingAnswer:
-    """Holds an answer back until everything that it stands for is prepared."""
+    """Buffers a response until the request's work is prepared."""
 
     def __init__(
-        self, called: CalledService, transaction: CalledTransaction, call: str, send: Send
+        self, handler: CalledService, transaction: CalledTransaction, call: str, send: Send
     ) -> None:
         self.has_left = False
         self.timer: asyncio.Timeout | None = None
-        """Until when the handler may work; what goes on behind the answer has its own time."""
+        """The handler's deadline. It does not apply to background work after the response."""
         self._is_ended = False
-        self._called = called
+        self._called = handler
         self._transaction = transaction
         self._call = call
         self._send = send
@@ -158,7 +165,7 @@ class _WaitingAnswer:
         await self._send({"type": "http.response.body", "body": b"".join(self._body)})
 
     async def _flush(self) -> BaseException | None:
-        """Send what sessions have still to send; returns what that raised."""
+        """Run the before-commit hooks, which flush ORM sessions, and return any exception."""
         transaction = self._transaction
         if transaction.is_doomed or transaction.is_over:
             return None
@@ -172,16 +179,16 @@ class _WaitingAnswer:
         return None
 
     async def fail(self, error: BaseException) -> None:
-        """Roll back and answer 500, with the vote that the framework's own page would not have."""
+        """Roll back and respond with 500 and a no vote, which the framework's error page lacks."""
         if self._is_ended:
-            return  # cancelled while it prepared: who gets no votes cannot commit it
+            return  # cancelled during prepare; without votes the caller cannot commit
         late = asyncio.get_running_loop().time() >= self._transaction.deadline
         if isinstance(error, TimeoutError) and late:
             error = TransactionAborted("the deadline of the caller passed", retryable=True)
         await self._send_failure(await self._end(500, error))
 
     async def _end(self, status: int, error: BaseException | None) -> str:
-        """The votes; sessions are told of the end, as after any other transaction."""
+        """End the call and return the votes. After-end hooks run as for any other transaction."""
         transaction = self._transaction
         try:
             votes = await self._called.end(self._call, status, error)
@@ -203,18 +210,18 @@ class _WaitingAnswer:
 
 
 def _header(scope: Any, name: bytes) -> str | None:
-    found = (value for key, value in scope["headers"] if key.lower() == name)
-    value: bytes | None = next(found, None)
+    values = (value for key, value in scope["headers"] if key.lower() == name)
+    value: bytes | None = next(values, None)
     return None if value is None else value.decode("latin-1")
 
 
-async def _refuse(send: Send, refused: CallRefused) -> None:
-    reason = str(refused)
+async def _refuse(send: Send, rejected: CallRefused) -> None:
+    reason = str(rejected)
     headers = [
         (b"content-type", b"application/json"),
         (REFUSED_HEADER.lower().encode(), reason.encode("ascii", "replace")),
     ]
-    await _send(send, refused.status, headers, json.dumps({"error": reason}).encode())
+    await _send(send, rejected.status, headers, json.dumps({"error": reason}).encode())
 
 
 async def _send(send: Send, status: int, headers: list[tuple[bytes, bytes]], body: bytes) -> None:

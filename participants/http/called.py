@@ -1,4 +1,4 @@
-"""The called side, whatever the web framework: who may call, what is answered, the second phase."""
+"""Framework-independent logic of a called service: validate calls, vote and run phase two."""
 
 from __future__ import annotations
 
@@ -41,11 +41,12 @@ logger = logging.getLogger("syncpoint.http")
 
 REASON_LENGTH_MOST = 500
 ANSWER_BYTES_MOST = 4 * 1024 * 1024
-"""The votes ride in the head of the answer, so its body has to wait for them."""
+"""The votes are sent in a response header, so the body is buffered until they are known."""
 
 TOO_LONG = (
-    f"the answer to a call within a transaction is longer than {ANSWER_BYTES_MOST} bytes, and the "
-    "votes must leave before it: make it shorter, or stream it outside the transaction"
+    f"the response to a call within a transaction is longer than {ANSWER_BYTES_MOST} bytes, and "
+    "must be buffered until the votes are sent: make it shorter, or stream it outside the "
+    "transaction"
 )
 
 
@@ -57,7 +58,7 @@ _LOCK_NOT_AVAILABLE = "55P03"  # SQLSTATE of a lock timeout
 
 
 class CallRefused(Exception):
-    """The call is not even begun; `status` is that of HTTP."""
+    """A request was rejected before any work was done. `status` is the HTTP status code."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
@@ -65,7 +66,7 @@ class CallRefused(Exception):
 
 
 class CalledService:
-    """What the middleware of a service has in common; `secret` is that of the whole cluster."""
+    """Logic shared by the ASGI and WSGI middleware. `secret` is the cluster's shared secret."""
 
     def __init__(self, coordinator: Coordinator, secret: str) -> None:
         if not isinstance(coordinator, Coordinator):
@@ -77,16 +78,16 @@ class CalledService:
         self._seal = Seal(secret)
         self._running: dict[str, tuple[TransactionId, CalledTransaction]] = {}
         self._ending: set[asyncio.Task[str]] = set()
-        # By the ids of calls and branches, in this process alone. Another process of the service
-        # knows nothing of them, and what it cannot do is left to the sweep.
+        # Keyed by call or branch id, and local to this process. Work that another process of the
+        # service cannot finish without these entries is left to the recovery sweep.
         seconds = 2 * coordinator.settings.timeout_max
         self._prepared: Lately[str, tuple[Branch, ...]] = Lately(seconds)
         self._given_up: Lately[str, None] = Lately(seconds)
         self._beyond: Lately[BranchId, Participant] = Lately(seconds)
-        """Who ends what services have prepared that were called from here in turn."""
+        """The downstream service that finishes each branch prepared by a nested call."""
 
     async def refuse_former_holder(self, header: str | None) -> None:
-        """Raise `CallRefused` if the caller has lost a lock under which it calls."""
+        """Raise `CallRejected` if the fencing header names a lock that the caller has lost."""
         if header is None:
             return
         with _telling():
@@ -96,15 +97,15 @@ class CalledService:
                 raise CallRefused(400, f"header {FENCE_HEADER} refused: {error}") from error
             engine = self.coordinator.engine()
             if lost := await lost_lock(engine.log, engine.identity.id, fences):
-                raise CallRefused(409, f"lock {lost!r} has another holder by now, or none")
+                raise CallRefused(409, f"lock {lost!r} has been released or has another holder")
 
     def begin(
         self, header: str, trace: str | None, *, blocking: bool | None = None
     ) -> tuple[CalledTransaction, str]:
-        """Join the transaction that the header names; called on the loop of the coordinator.
+        """Join the transaction named in `header`. Must run on the coordinator's event loop.
 
-        `trace` is the header `traceparent`. Returns the transaction with the name of the call, by
-        which `end` ends it. Raises `CallRefused`.
+        `trace` is the `traceparent` header. Returns the transaction and the call id to pass to
+        `end`. Raises `CallRejected`.
         """
         with _telling():
             return self._begin(header, trace, blocking)
@@ -115,41 +116,42 @@ class CalledService:
         engine = self.coordinator.engine()
         try:
             call = self._seal.read(header, Call)
-            name = parse_transaction_id(call.transaction)
+            transaction_id = parse_transaction_id(call.transaction)
         except (MessageRefused, ValueError) as error:
             status = 403 if isinstance(error, Forged) else 400
             raise CallRefused(status, f"header refused: {error}") from error
         _refuse_other_log(engine, call.log)
-        age = (now_ms() - id_time_ms(name)) / 1000
-        most = engine.settings.timeout_max
-        if name < engine.horizon or age > 2 * most:
+        age = (now_ms() - id_time_ms(transaction_id)) / 1000
+        max_timeout = engine.settings.timeout_max
+        if transaction_id < engine.horizon or age > 2 * max_timeout:
             raise CallRefused(
                 410,
-                f"transaction {name} began {age:.0f} s ago, and none of this cluster lasts longer "
-                f"than {most:g} s: it was decided long ago",
+                f"transaction {transaction_id} began {age:.0f} s ago, and none of this "
+                "cluster lasts longer "
+                f"than {max_timeout:g} s: it was decided long ago",
             )
-        if not 0 < call.seconds <= most:
+        if not 0 < call.seconds <= max_timeout:
             raise CallRefused(
-                408, f"transaction {name} has {call.seconds:g} s left: its deadline has passed"
+                408,
+                f"transaction {transaction_id} has {call.seconds:g} s left: its deadline "
+                "has passed",
             )
         if call.call in self._given_up:
-            raise CallRefused(409, "the caller gave this call up before it arrived")
+            raise CallRefused(409, "the caller abandoned this call before it arrived")
         if call.call in self._running or call.call in self._prepared:
-            raise CallRefused(
-                503, "this call was served before: something on the way has repeated it"
-            )
+            raise CallRefused(503, "this call was already served: an intermediary has repeated it")
         headers = {"traceparent": trace} if trace else None
         transaction = CalledTransaction(
-            engine, name, call.seconds, blocking=blocking, headers=headers
+            engine, transaction_id, call.seconds, blocking=blocking, headers=headers
         )
-        self._running[call.call] = name, transaction
+        self._running[call.call] = transaction_id, transaction
         return transaction, call.call
 
     async def end(self, call: str, status: int, error: BaseException | None) -> str:
-        """The votes as a header for the answer, once everything is prepared or rolled back.
+        """Prepare or roll back the call's work, and return the value of the votes header.
 
-        `status` is the one that the handler answers with: an error says that its work is not done.
-        It comes to its end also when who waits for it is cancelled: nobody has the votes then.
+        `status` is the handler's response status; an error status rolls back any work. The
+        operation completes even if the caller is cancelled, and the votes are then discarded.
         """
         task = asyncio.get_running_loop().create_task(self._end(call, status, error))
         self._ending.add(task)
@@ -157,16 +159,16 @@ class CalledService:
         return await asyncio.shield(task)
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
-        name, transaction = self._running[call]
+        transaction_id, transaction = self._running[call]
         if error is None and status >= 400 and transaction.has_worked:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction.hooks.outside()
         error = unknown or transaction.doomed_by or error
         if error is not None:
             hint = MAY_HOLD_IT_ITSELF if any(map(_is_lock_timeout, causes(error))) else ""
-            may_pass = unknown is None and (bool(hint) or another_attempt_may_help(error))
-            why = str(error) or type(error).__name__
-            error = TransactionAborted(why + hint, retryable=may_pass)
+            retryable = unknown is None and (bool(hint) or another_attempt_may_help(error))
+            reason = str(error) or type(error).__name__
+            error = TransactionAborted(reason + hint, retryable=retryable)
         try:
             votes = await transaction.answer(error)
         finally:
@@ -177,75 +179,77 @@ class CalledService:
         if call in self._given_up:
             await self._end_all(self.coordinator.engine(), (), votes.branches)
         if votes.refusal:
-            log_transaction(logger, logging.DEBUG, name, "voted-no", "a call ends without its work")
+            log_transaction(
+                logger, logging.DEBUG, transaction_id, "voted-no", "a call ends without its work"
+            )
         failpoint.reach("answer:before", transaction)
         return self._seal.sign(_answer(call, votes, outside=unknown is not None))
 
     async def second_phase(self, body: bytes, *, carried: bool) -> str:
-        """End branches as the caller's decision has it; raises `CallRefused`.
+        """Commit or roll back branches as the request in `body` says. Raises `CallRejected`.
 
-        `carried` tells whether the order came with the header of calls.
+        `has_call_header` is whether the request arrived with `CALL_HEADER`.
         """
         with _telling():
             return await self._second_phase(body, carried)
 
-    async def _second_phase(self, body: bytes, carried: bool) -> str:
+    async def _second_phase(self, body: bytes, has_call_header: bool) -> str:
         engine = self.coordinator.engine()
         try:
-            order = self._seal.read(body.decode("ascii", "replace"), SecondPhase)
-            commit = [each.branch for each in order.commit]
-            rollback = [each.branch for each in order.rollback]
+            request = self._seal.read(body.decode("ascii", "replace"), SecondPhase)
+            commit = [item.branch for item in request.commit]
+            rollback = [item.branch for item in request.rollback]
         except MessageRefused as error:
             raise CallRefused(403, f"second phase refused: {error}") from error
-        _refuse_other_log(engine, order.log)
+        _refuse_other_log(engine, request.log)
         failpoint.reach("second-phase:before", engine)
         known = tuple(
-            call for call in order.given_up if call in self._running or call in self._prepared
+            call for call in request.given_up if call in self._running or call in self._prepared
         )
-        for call in order.given_up:
+        for call in request.given_up:
             self._given_up.put(call, None)
             if call in self._running:
-                self._running[call][1].give_up("its caller has given this call up")
+                self._running[call][1].give_up("its caller has abandoned this call")
             rollback += self._prepared.get(call) or ()
-        endings, left = await self._end_all(engine, commit, rollback)
+        endings, errors = await self._end_all(engine, commit, rollback)
         if commit:
-            engine.told(order.transaction)
+            engine.told(request.transaction)
         failpoint.reach("second-phase:after", engine)
-        return self._seal.sign(Ended(order.transaction, endings, left, known, carried))
+        return self._seal.sign(Ended(request.transaction, endings, errors, known, has_call_header))
 
     async def _end_all(
         self, engine: Engine, commit: Iterable[Branch], rollback: Iterable[Branch]
     ) -> tuple[dict[BranchId, Ending], str]:
-        """How each branch ended, and why others did not."""
+        """Return the outcome of each finished branch, and the errors of the others."""
         endings: dict[BranchId, Ending] = {}
-        left: list[str] = []
+        errors: list[str] = []
 
         async def end(branch: Branch, *, is_commit: bool) -> None:
-            here = engine.participants.get(branch.participant)
-            participant = self._beyond.get(branch.id) or here
+            local = engine.participants.get(branch.participant)
+            participant = self._beyond.get(branch.id) or local
             if participant is None:
-                left.append(f"this service has no participant {branch.participant!r}")
+                errors.append(f"this service has no participant {branch.participant!r}")
                 return
             try:
                 call = participant.commit if is_commit else participant.rollback
                 endings[branch.id] = await call(branch)
             except Exception as error:
-                left.append(f"{branch.participant}: {error}")
+                errors.append(f"{branch.participant}: {error}")
 
         await asyncio.gather(
-            *(end(each, is_commit=True) for each in commit),
-            *(end(each, is_commit=False) for each in rollback),
+            *(end(item, is_commit=True) for item in commit),
+            *(end(item, is_commit=False) for item in rollback),
         )
-        return endings, "; ".join(left)
+        return endings, "; ".join(errors)
 
 
 @contextmanager
 def _telling() -> Iterator[None]:
-    """Whoever runs the service wants to know of strangers, and of services set up wrong."""
+    """Log rejected calls, which point to untrusted callers or misconfigured services."""
     try:
         yield
-    except CallRefused as refused:
-        reason = str(refused)
+    except CallRefused as rejected:
+        reason = str(rejected)
         message = "a call was refused: %s"
         log_event(logger, logging.WARNING, "call-refused", message, reason, reason=reason)
         raise

@@ -1,9 +1,9 @@
-"""The tokens of locks in a header, so that a called service can refuse a former holder.
+"""Send fencing tokens in a header, so that a called service can reject a stale lock holder.
 
     Syncpoint-Fence: stock/17 1798098000382 0f3a5c7e91b2d468
 
-Names are percent-encoded (RFC 3986) and several locks separated by commas. The last word is the id
-of the decision log that has drawn the token: those of two logs cannot be compared.
+Lock names are percent-encoded (RFC 3986), and locks are separated by commas. The last field is the
+id of the decision log that issued the token, since tokens of different logs are not comparable.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FENCE_HEADER = "Syncpoint-Fence"
 
 
 class Fence(msgspec.Struct, frozen=True):
-    """One lock, as the caller says that it holds it."""
+    """A lock that the caller claims to hold, with its fencing token."""
 
     name: str
     token: int
@@ -29,33 +29,33 @@ class Fence(msgspec.Struct, frozen=True):
 
 
 def fence_headers() -> dict[str, str]:
-    """What a request carries from the blocks of locks that it is made in.
+    """Return the fencing header for the locks held in the current context.
 
-    Raises `LockLost` if one of them is known to be another's.
+    Raises `LockLost` if one of them is known to be lost.
     """
     parts = [part for lock in held_here() for part in _written(lock.held, lock.log_id)]
     return {FENCE_HEADER: ", ".join(parts)} if parts else {}
 
 
 def _written(held: Iterable[HeldLock], log: LogId) -> Iterator[str]:
-    for each in held:
-        yield f"{quote(each.name, safe='/')} {each.token} {log}"
+    for lock in held:
+        yield f"{quote(lock.name, safe='/')} {lock.token} {log}"
 
 
 def read_fences(header: str) -> list[Fence]:
-    """Raises `ValueError` for what is no such header."""
-    found = []
+    """Parse the fencing header. Raises `ValueError` if it is malformed."""
+    fences = []
     for part in header.split(","):
         name, token, *log = part.split()
-        found.append(Fence(unquote(name), int(token), LogId(log[0] if log else "")))
-    return found
+        fences.append(Fence(unquote(name), int(token), LogId(log[0] if log else "")))
+    return fences
 
 
-async def lost_lock(log: Log, here: LogId, fences: Iterable[Fence]) -> str:
-    """The first lock that has another holder by now; empty if all are held, or of other logs."""
-    for each in fences:
-        if each.log == here:
-            named = (await log.read_key(Claim(LOCKS, each.name))).attempt
-            if named is None or id_time_ms(named.transaction) != each.token:
-                return each.name
+async def lost_lock(log: Log, log_id: LogId, fences: Iterable[Fence]) -> str:
+    """Return the name of the first lock that the caller has lost, or "". Ignores other logs."""
+    for fence in fences:
+        if fence.log == log_id:
+            attempt = (await log.read_key(Claim(LOCKS, fence.name))).attempt
+            if attempt is None or id_time_ms(attempt.transaction) != fence.token:
+                return fence.name
     return ""

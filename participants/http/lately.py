@@ -1,4 +1,4 @@
-"""What a process remembers for a while, since what it helps with has ended by then."""
+"""In-process map whose entries expire."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _V = TypeVar("_V")
 
 
 class Lately(Generic[_K, _V]):
-    """Entries of the last `seconds`, by their keys. Nothing may rest on what it has forgotten."""
+    """Keeps entries for at least `seconds`. Correctness must not depend on an expired entry."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -23,7 +23,7 @@ class Lately(Generic[_K, _V]):
             if self._entries[oldest][0] > now - self._seconds:
                 break
             del self._entries[oldest]
-        self._entries.pop(key, None)  # so that the order stays that of the times
+        self._entries.pop(key, None)  # keep the dict ordered by insertion time
         self._entries[key] = now, value
 
     def get(self, key: _K) -> _V | None:

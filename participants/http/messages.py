@@ -1,8 +1,8 @@
-"""What services say to each other about a transaction, signed with the secret of their cluster.
+"""Messages that services exchange about a transaction, signed with the cluster's secret.
 
-A message is text for a header or a body: `v1.KIND.PAYLOAD.SIGNATURE`, the payload JSON and the
-signature an HMAC-SHA256 (RFC 2104) over all before it, both in base64url (RFC 4648, section 5). So
-a message of one kind cannot be used as another, and what a stranger wrote is refused unread.
+A message is text for a header or a body: `v1.KIND.PAYLOAD.SIGNATURE`. The payload is JSON and the
+signature is an HMAC-SHA256 (RFC 2104) of everything before it, both in base64url (RFC 4648, section
+5). A message of one kind thus cannot be used as another, and a forged payload is never parsed.
 """
 
 from __future__ import annotations
@@ -27,19 +27,22 @@ SECOND_PHASE_PATH = "/.syncpoint"
 
 
 PROBE = "does it arrive?"
-"""The value of both headers beside an order and its answer, to see whether they are dropped."""
+"""Header value in second-phase requests and responses, to detect proxies that drop the headers."""
 
 
 class MessageRefused(Exception):
-    """What was received is no message of this cluster; the text says why. Never leaves a side."""
+    """Received text is not a valid message of this cluster. Always handled within this package."""
 
 
 class Forged(MessageRefused):
-    """Its signature is not that of this cluster's secret."""
+    """The message was not signed with this cluster's secret."""
 
 
 class Call(msgspec.Struct, frozen=True):
-    """Asks a service to take part; `call` is drawn for each request, `seconds` are left to all."""
+    """Asks a service to join a transaction.
+
+    `call` is a random id for this request, and `seconds` is the time until the deadline.
+    """
 
     log: LogId
     transaction: TransactionId
@@ -48,7 +51,7 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True):
-    """A branch as it travels: short, since headers have little room."""
+    """A prepared branch, encoded compactly because header size is limited."""
 
     gid: str
     participant: str
@@ -60,29 +63,29 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def branch(self) -> Branch:
-        """Raises `MessageRefused` for a name that is none."""
+        """The decoded branch. Raises `InvalidMessage` if `gid` is not an Xid."""
         xid = Xid.parse(self.gid)
         if xid is None:
-            raise MessageRefused(f"{self.gid!r} names no branch")
+            raise MessageRefused(f"{self.gid!r} is not a branch id")
         return Branch(xid, self.participant, self.token)
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The votes on a call: all branches prepared, or a refusal with its reason."""
+    """A service's votes for one call: its prepared branches, or in `refusal` why it votes no."""
 
     call: str
     branches: tuple[Prepared, ...] = ()
     refusal: str = ""
     retryable: bool = False
     outside: bool = False
-    """Something that was called from there may stand whatever the transaction decides."""
+    """True if a downstream call may have committed regardless of the transaction's outcome."""
 
 
 class SecondPhase(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How branches end that the service has prepared, sent only once that is certain.
+    """Tells a service to commit or roll back its branches. Sent only once that is certain.
 
-    `given_up` are calls whose answers will never count, since they were lost or came too late: what
-    they did is rolled back. They are named, so that an order that is late itself does no harm.
+    `given_up` lists the abandoned calls, whose responses were lost or late; their work is rolled
+    back. They are listed by id so that a delayed request cannot affect later calls.
     """
 
     log: LogId
@@ -93,11 +96,12 @@ class SecondPhase(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """How the named branches ended; `left` says why one is missing, of which nothing is known.
+    """The outcome of each branch in a `SecondPhaseRequest`.
 
-    `known` are the calls among those given up that have come to this process as part of the
-    transaction. `carried` tells whether the order had the header of calls too; None in the answers
-    of 0.1.0, which do not say.
+    Attributes:
+        left: Why any branch is missing from `endings`. Its outcome is unknown.
+        known: The abandoned calls that this process received as part of the transaction.
+        carried: Whether the request's `CALL_HEADER` arrived. None from release 0.1.0.
     """
 
     transaction: TransactionId
@@ -109,14 +113,22 @@ class Ended(msgspec.Struct, frozen=True):
 
 _Message = TypeVar("_Message", Call, Answer, SecondPhase, Ended)
 
+_WIRE_KINDS: dict[type, str] = {
+    Call: "Call",
+    Answer: "Answer",
+    SecondPhase: "SecondPhase",
+    Ended: "Ended",
+}
+"""The KIND of each message type. These strings are part of the protocol and must not change."""
+
 
 class Seal:
-    """Signs messages and checks signatures. The secret is the same in all services of a cluster."""
+    """Signs and verifies messages with the secret that all services of a cluster share."""
 
     def __init__(self, secret: str) -> None:
         if not isinstance(secret, str):
             raise ConfigurationError(
-                f"the secret of the services is of type {type(secret).__name__}: give it as text"
+                f"the secret of the services is of type {type(secret).__name__}: it must be a str"
             )
         if len(secret) < SECRET_LENGTH_LEAST:
             raise ConfigurationError(
@@ -128,11 +140,11 @@ class Seal:
 
     def sign(self, message: Call | Answer | SecondPhase | Ended) -> str:
         payload = urlsafe_b64encode(msgspec.json.encode(message)).decode().rstrip("=")
-        text = f"{VERSION}.{type(message).__name__}.{payload}"
+        text = f"{VERSION}.{_WIRE_KINDS[type(message)]}.{payload}"
         return f"{text}.{self._signature(text)}"
 
     def read(self, text: str, kind: type[_Message]) -> _Message:
-        """The message that `text` holds; raises `MessageRefused` saying what is wrong with it."""
+        """Verify and decode a message of type `kind`. Raises `InvalidMessage` with the reason."""
         parts = text.split(".")
         if len(parts) != 4 or not text.isascii():
             raise MessageRefused("it is malformed: expected VERSION.KIND.PAYLOAD.SIGNATURE")
@@ -146,8 +158,8 @@ class Seal:
             raise Forged(
                 "its signature is wrong: it is forged, or the two services have different secrets"
             )
-        if name != kind.__name__:
-            raise MessageRefused(f"it is a message of kind {name}, not {kind.__name__}")
+        if name != _WIRE_KINDS[kind]:
+            raise MessageRefused(f"it is a message of kind {name}, not {_WIRE_KINDS[kind]}")
         try:
             decoded = urlsafe_b64decode(payload + "=" * (-len(payload) % 4))
             return msgspec.json.decode(decoded, type=kind)

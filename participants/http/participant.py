@@ -1,4 +1,4 @@
-"""Other services as a participant: calls within a transaction, and their second phase."""
+"""The `Services` participant: HTTP calls to other services within a transaction."""
 
 from __future__ import annotations
 
@@ -22,17 +22,27 @@ from syncpoint.participants.http.service import SECOND_PHASE_SECONDS_MOST, Servi
 from syncpoint.participants.http.transports import BlockingTransport, Transport
 
 KEEP_SECONDS = 1.0
-"""So long a connection is kept for the next request. Servers close those that rest, gunicorn after
-two seconds, uvicorn after five: what is sent at that moment gets no answer."""
+"""How long an idle connection is kept.
+
+Servers close idle connections (gunicorn after 2 s, uvicorn after 5 s), and a request sent at that
+moment gets no response.
+"""
 
 
 class Services:
-    """The services, by their URLs, that may take part in transactions that begin here.
+    """The HTTP services that may participate in transactions started here.
 
-    `httpx.AsyncClient(transport=services.transport())` calls them. Within a transaction the header
-    goes to these URLs and to everything beneath them, and to no other. `secret` is the same in all
-    services of the cluster. `verify` is passed to httpx. Raises `ConfigurationError` for a wrong
-    URL and for a secret that is too short.
+    Call them through `httpx.AsyncClient(transport=services.transport())`.
+
+    Args:
+        name: The participant's name.
+        urls: Base URLs of the services. The transaction header is sent only to these URLs and the
+            paths under them.
+        secret: The secret that all services of the cluster share.
+        verify: TLS verification, passed to httpx.
+
+    Raises:
+        ConfigurationError: A URL is invalid, or the secret is too short.
     """
 
     def __init__(
@@ -44,7 +54,7 @@ class Services:
         verify: ssl.SSLContext | bool = True,
     ) -> None:
         if not name:
-            raise ConfigurationError("a participant has a name, such as 'services'")
+            raise ConfigurationError("a participant needs a name, such as 'services'")
         self._name = name
         self.seal = Seal(secret)
         self.verify = verify
@@ -62,30 +72,40 @@ class Services:
         )
         self._has_voted: set[str] = set()
         self.blocking = BlockingServices(self)
-        """The same for synchronous callers."""
+        """The synchronous API."""
 
     @property
     def name(self) -> str:
         return self._name
 
     def transport(self, inner: httpx.AsyncBaseTransport | None = None) -> Transport:
-        """The transport for `httpx.AsyncClient`. `inner` is what sends, by default httpx's own."""
+        """Create a transport for `httpx.AsyncClient` that propagates the current transaction.
+
+        Args:
+            inner: The transport that sends the requests. Defaults to httpx's own.
+
+        Returns:
+            A transport that wraps `inner`.
+        """
         return Transport(
             self, inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_limits())
         )
 
     def transaction_for(self, url: httpx.URL, *, blocking: bool) -> GlobalTransaction | None:
-        """The transaction that a request there takes part in, if one runs and may go there.
+        """Return the transaction to propagate to `url`, or None if there is none or `url` is
+        foreign.
 
-        Raises `TransactionError` when it cannot commit any more, or is of the other face, and
-        `ConfigurationError` when it is another coordinator's.
+        Raises:
+            TransactionError: The transaction can no longer commit, or the client is synchronous and
+                the transaction is not, or vice versa.
+            ConfigurationError: The transaction belongs to another coordinator.
         """
         transaction = running()
         if transaction is None or self._base_of(url) is None:
             return None
         transaction.refuse_unless_of(f"a client of {self._name}", blocking=blocking)
         if transaction.is_doomed or transaction.is_over:
-            raise TransactionError(f"{url.host} is not called any more: {transaction!r} is ending")
+            raise TransactionError(f"{url.host} can no longer be called: {transaction!r} is ending")
         if self._binding is None or self._binding.log != transaction.log_id:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open in the coordinator whose transaction runs "
@@ -94,11 +114,13 @@ class Services:
         return transaction
 
     def fences_for(self, url: httpx.URL) -> dict[str, str]:
-        """The header that tells a service there of the locks that are held here."""
+        """Return the fencing header for the locks held here, if `url` is one of the services."""
         return {} if self._base_of(url) is None else fence_headers()
 
     async def begin(self, transaction: GlobalTransaction, url: httpx.URL) -> tuple[Service, Call]:
-        """Who is called there, and what the header is to say; on the transaction's event loop."""
+        """Start a call, on the transaction's event loop. Returns the service and the header
+        message.
+        """
         base = self._base_of(url)
         assert base is not None and self._sender is not None
         services = self._called.setdefault(transaction, {})
@@ -107,15 +129,15 @@ class Services:
         return services[base], await services[base].begin(transaction, url)
 
     def _base_of(self, url: httpx.URL) -> httpx.URL | None:
-        """The longest of the given URLs that this one is beneath."""
-        bases = [each for each in self._urls if _is_beneath(url, each)]
-        return max(bases, key=lambda each: len(each.path), default=None)
+        """Return the longest configured URL that contains `url`."""
+        bases = [base for base in self._urls if _is_beneath(url, base)]
+        return max(bases, key=lambda base: len(base.path), default=None)
 
-    # The port. Branches of called services are ended by `Service`; there are none of its own.
+    # Participant interface. `RemoteService` finishes the remote branches; there are no local ones.
 
     async def open(self, binding: Binding) -> str:
         self._binding = binding
-        # Not a client: without its layers a request costs half of the processor time.
+        # A bare transport takes half the CPU time per request of an httpx client.
         self._sender = httpx.AsyncHTTPTransport(
             verify=self.verify, trust_env=False, limits=_limits()
         )
@@ -127,7 +149,9 @@ class Services:
             await sender.aclose()
 
     async def prepare(self, xid: Xid) -> Vote:
-        raise ProtocolError(f"{self._name} has no branch {xid}: called services vote unasked")
+        raise ProtocolError(
+            f"{self._name} has no branch {xid}: called services vote in their responses"
+        )
 
     async def commit(self, branch: Branch) -> Ending:
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
@@ -136,24 +160,28 @@ class Services:
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def recover(self) -> Collection[Branch]:
-        """None: each service sweeps its own participants."""
+        """Return no branches: each service recovers its own participants."""
         return ()
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """See `Checkable.check`: whether each service answers, and would take part."""
+        """Check that each service responds and would participate. See `Checkable.check`."""
         async with httpx.AsyncClient(
             verify=self.verify, timeout=SECOND_PHASE_SECONDS_MOST, trust_env=False
         ) as client:
-            found = (inspect(base, client, self.seal, log) for base in self._urls)
-            return await asyncio.gather(*found)
+            checks = (inspect(base, client, self.seal, log) for base in self._urls)
+            return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """See `TellsWaits.waits_of`."""
-        called = [each for key, each in self._called.items() if key.id_in_logs == transaction]
-        return [wait for each in called for service in each.values() for wait in service.waits]
+        """Describe a transaction's unanswered calls. See `TellsWaits.waits_of`."""
+        called = [
+            services for key, services in self._called.items() if key.id_in_logs == transaction
+        ]
+        return [
+            wait for services in called for service in services.values() for wait in service.waits
+        ]
 
     def role_sql(self) -> str:
-        """See `Checkable.role_sql`: services have no roles."""
+        """Return "", since services need no database role. See `Checkable.role_sql`."""
         return ""
 
     def __repr__(self) -> str:
@@ -161,19 +189,26 @@ class Services:
 
 
 class BlockingServices:
-    """Made by `Services`, for `httpx.Client` in synchronous transactions."""
+    """Synchronous API of `Services`, for `httpx.Client` in synchronous transactions."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     def transport(self, inner: httpx.BaseTransport | None = None) -> BlockingTransport:
-        """For `httpx.Client(transport=...)`; see `Services.transport`."""
+        """Create a transport for `httpx.Client` that propagates the current transaction.
+
+        Args:
+            inner: The transport that sends the requests. Defaults to httpx's own.
+
+        Returns:
+            A transport that wraps `inner`.
+        """
         inner = inner or httpx.HTTPTransport(verify=self._services.verify, limits=_limits())
         return BlockingTransport(self._services, inner)
 
 
 def _limits() -> httpx.Limits:
-    """Those of httpx, but for the time."""
+    """Return httpx's default limits with a shorter keep-alive."""
     return httpx.Limits(
         max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEP_SECONDS
     )
@@ -183,10 +218,10 @@ def _checked(name: str, url: str) -> httpx.URL:
     try:
         parsed = httpx.URL(url)
     except (httpx.InvalidURL, TypeError) as error:
-        raise ConfigurationError(f"participant {name!r}: {url!r} is no URL: {error}") from error
+        raise ConfigurationError(f"participant {name!r}: {url!r} is not a URL: {error}") from error
     if parsed.scheme not in ("http", "https") or not parsed.host or parsed.query:
         raise ConfigurationError(
-            f"participant {name!r}: {url!r} is no address of a service: write it like "
+            f"participant {name!r}: {url!r} is not the address of a service: write it like "
             "'http://payments:8000' or 'https://shop.example/payments'"
         )
     return parsed.copy_with(path=parsed.path.rstrip("/") or "/")

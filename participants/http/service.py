@@ -1,4 +1,4 @@
-"""One called service in one transaction: the answers that count, and its second phase."""
+"""The caller's state for one service in one transaction: its calls, votes and phase two."""
 
 from __future__ import annotations
 
@@ -36,63 +36,63 @@ _IN_TIME = {"timeout": httpx.Timeout(SECOND_PHASE_SECONDS_MOST).as_dict()}
 
 
 def address_of(base: httpx.URL) -> httpx.URL:
-    """Where a service takes orders for the second phase."""
+    """Return the URL at which a service accepts second-phase requests."""
     return base.copy_with(path=base.path.rstrip("/") + SECOND_PHASE_PATH)
 
 
 class Service:
-    """What a transaction knows of a service at `base`; used on the transaction's event loop.
+    """A called service, as seen by one transaction. Used on the transaction's event loop.
 
-    It stands for the participants of the service where the driver ends their branches. All that are
-    to end at one moment travel in one request.
+    In phase two it acts as a proxy for the service's participants. Branches that finish at the same
+    time share one request.
     """
 
     def __init__(
         self,
         base: httpx.URL,
         transaction: GlobalTransaction,
-        seal: Seal,
+        signer: Seal,
         sender: httpx.AsyncBaseTransport,
-        has_voted: set[str],
+        urls_that_voted: set[str],
     ) -> None:
-        """`has_voted` are the services that have ever done so, by their URLs."""
+        """`urls_that_voted` is the shared set of services that have voted in any transaction."""
         self.name = str(base)
         self._address = address_of(base)
-        # No reference to the transaction: this lives as long as that one does.
+        # Keep no reference to the transaction, which is the weak key for this object.
         self._decisions = log_of(transaction)
         self._log = transaction.log_id
-        self._id = transaction.id  # it leaves this process, so the commit will be recorded
-        self._seal = seal
+        self._id = transaction.id  # reading the id forces the commit to be logged
+        self._seal = signer
         self._sender = sender
-        self._has_voted = has_voted
+        self._has_voted = urls_that_voted
         self._calls: dict[str, str] = {}
-        """Those without an answer so far, with their addresses."""
+        """The URL of each unanswered call, by call id."""
         self._lost: set[str] = set()
         self._commit: list[Branch] = []
         self._rollback: list[Branch] = []
         self._sending: asyncio.Task[Ended] | None = None
         self._is_carried = False
-        """In this transaction the header of calls has arrived there."""
+        """True once `CALL_HEADER` is known to have reached the service in this transaction."""
 
     # Calls.
 
     @property
     def waits(self) -> Sequence[str]:
-        """What has not been answered, each as a sentence."""
+        """A description of each unanswered call, for timeout messages."""
         return [f"{address} had not answered" for address in self._calls.values()]
 
     async def begin(self, transaction: GlobalTransaction, url: httpx.URL) -> Call:
-        """The header's content for one more request.
+        """Register a new call and return the message for its header.
 
-        If the answer to an earlier one was lost, the service first rolls back what that one did,
-        which would hold the rows that this one may want.
+        If an earlier response was lost, first have the service roll back that call, which may hold
+        row locks that this one needs.
         """
         if self._lost:
-            given_up, self._lost = tuple(self._lost), set()
+            abandoned, self._lost = tuple(self._lost), set()
             try:
-                await self._tell(SecondPhase(self._log, self._id, given_up=given_up))
+                await self._tell(SecondPhase(self._log, self._id, given_up=abandoned))
             except (httpx.HTTPError, TransactionError):
-                self._lost |= {*given_up}  # the next call will say whether the service is there
+                self._lost |= {*abandoned}  # the call itself will show if the service is up
         seconds = transaction.deadline - asyncio.get_running_loop().time()
         call = secrets.token_hex(8)
         self._calls[call] = f"{url.scheme}://{url.netloc.decode()}{url.path}"
@@ -101,7 +101,7 @@ class Service:
     def lose(
         self, transaction: GlobalTransaction, call: Call, method: str, error: BaseException
     ) -> None:
-        """No answer came, and none will count: the decision does not name what was prepared."""
+        """Record that a call got no response. The decision will not include its branches."""
         self._calls.pop(call.call, None)
         self._lost.add(call.call)
         if method not in _CHANGE_NOTHING:
@@ -109,18 +109,18 @@ class Service:
             transaction.hooks.doubts.append(partial(self._doubt, transaction, call, was_sent))
 
     async def _doubt(self, transaction: GlobalTransaction, call: Call, was_sent: bool) -> None:
-        """Whether a call whose answer was lost may have been served outside of the transaction.
+        """Doom the transaction if a lost call may have been served outside it.
 
-        A service that cannot say so any more counts as inside if it has ever voted.
+        If the service cannot be queried, the call counts as inside if the service has ever voted.
         """
         if self._is_carried:
             return
-        left = transaction.deadline - asyncio.get_running_loop().time()
-        ended = await self._ask(call, left / 4 if left > 0 else ASKING_SECONDS_MOST)
-        if ended is None:
+        remaining = transaction.deadline - asyncio.get_running_loop().time()
+        result = await self._ask(call, remaining / 4 if remaining > 0 else ASKING_SECONDS_MOST)
+        if result is None:
             may_be_outside = was_sent and self.name not in self._has_voted
         else:
-            may_be_outside = ended.carried is False and call.call not in ended.known
+            may_be_outside = result.carried is False and call.call not in result.known
         if may_be_outside:
             unknown = self._note_outside(transaction, call, "has not answered")
             transaction.doom(TransactionAborted(str(unknown), transaction_id=self._id))
@@ -133,10 +133,10 @@ class Service:
         status: int,
         headers: httpx.Headers,
     ) -> None:
-        """Make the votes of an answer part of the transaction, or doom it, saying why.
+        """Add a response's votes to the transaction, or doom the transaction with the reason.
 
-        Raises `TransactionError` when the commit or the rollback began before the answer came, and
-        `OutcomeUnknown` if the service may have worked without knowing of the transaction.
+        Raises `TransactionError` if the commit or rollback started before the response arrived, and
+        `OutcomeUnknown` if the service may have worked outside the transaction.
         """
         self._calls.pop(call.call, None)
         may_be_outside = (
@@ -144,10 +144,10 @@ class Service:
             and VOTES_HEADER not in headers
             and REFUSED_HEADER not in headers
         )
-        if may_be_outside:  # until the service has said otherwise
+        if may_be_outside:  # until the service confirms otherwise
             self._note_outside(transaction, call, f"answered {status} without votes")
         try:
-            answer = self._read(call, status, headers)
+            votes = self._read(call, status, headers)
         except MessageRefused as error:
             self._lost.add(call.call)
             reason = f"{self.name} answered {status}, but {error}"
@@ -160,25 +160,28 @@ class Service:
             return
         self._is_carried = True
         self._has_voted.add(self.name)
-        if answer.refusal:
-            reason = f"{self.name} cannot commit: {answer.refusal}"
-            cause = TransactionAborted(reason, transaction_id=self._id, retryable=answer.retryable)
+        if votes.refusal:
+            reason = f"{self.name} cannot commit: {votes.refusal}"
+            cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)
             transaction.doom(cause)
-            if answer.outside:
+            if votes.outside:
                 unknown = self._unknown(reason)
                 transaction.hooks.unknown[call.call] = unknown
                 raise unknown
             return
-        branches = [each.branch for each in answer.branches]
+        branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self)
 
-    def _note_outside(self, transaction: GlobalTransaction, call: Call, why: str) -> OutcomeUnknown:
-        """The caller is to hear that the service may have committed something by itself."""
+    def _note_outside(
+        self, transaction: GlobalTransaction, call: Call, problem: str
+    ) -> OutcomeUnknown:
+        """Record, and return as an error, that the service may have committed on its own."""
         unknown = self._unknown(
-            f"{self.name} {why}. If it has no TransactionMiddleware, or a proxy on the way drops "
-            f"the header {CALL_HEADER}, it has worked alone, and its work stands; everything else "
-            "is rolled back (`syncpoint check` finds out)"
+            f"{self.name} {problem}. If it has no TransactionMiddleware, or a proxy on the "
+            "way drops "
+            f"the header {CALL_HEADER}, it has committed its work outside the transaction; "
+            "everything else is rolled back (`syncpoint check` detects this)"
         )
         transaction.hooks.unknown[call.call] = unknown
         return unknown
@@ -188,49 +191,49 @@ class Service:
         return OutcomeUnknown(reason, transaction_id=self._id, recorded=False, where=where)
 
     async def _was_inside(self, call: Call, status: int) -> bool:
-        """Whether a call that was answered without votes has changed nothing that would stay.
+        """Return whether a call that was answered without votes left no durable change.
 
-        The process that served it knows that. So does another one of the service, of an error or
-        a redirection: if the header of calls arrives, the service itself would have sent votes, and
-        somebody before it has answered. Where nobody can say, those count that came before.
+        The process that served the call knows. For an error or a redirect, any process of the
+        service can tell: if `CALL_HEADER` gets through, the service would have sent votes, so an
+        intermediary responded. If the service cannot tell, whether it has voted before decides.
         """
-        ended = await self._ask(call)
+        result = await self._ask(call)
         is_error = status >= 300
-        if ended is None:
+        if result is None:
             return status >= 500 and self.name in self._has_voted
-        carried = self.name in self._has_voted if ended.carried is None else ended.carried
-        return call.call in ended.known or (is_error and carried)
+        header_arrives = self.name in self._has_voted if result.carried is None else result.carried
+        return call.call in result.known or (is_error and header_arrives)
 
     async def _ask(self, call: Call, seconds: float = ASKING_SECONDS_MOST) -> Ended | None:
-        """Give a call up, and hear what is known of it; None if the service does not say."""
+        """Abandon a call and return what the service knows of it, or None if the query fails."""
         try:
             async with asyncio.timeout(min(seconds, ASKING_SECONDS_MOST)):
-                ended = await self._tell(SecondPhase(self._log, self._id, given_up=(call.call,)))
+                result = await self._tell(SecondPhase(self._log, self._id, given_up=(call.call,)))
         except (httpx.HTTPError, TransactionError, TimeoutError):
             return None
-        self._is_carried = self._is_carried or bool(ended.carried)
-        return ended
+        self._is_carried = self._is_carried or bool(result.carried)
+        return result
 
     def _read(self, call: Call, status: int, headers: httpx.Headers) -> Answer:
         text = headers.get(VOTES_HEADER)
         if text is None:
-            refused = headers.get(REFUSED_HEADER)
+            rejection = headers.get(REFUSED_HEADER)
             raise MessageRefused(
-                f"it refused the transaction: {refused}"
-                if refused
+                f"it refused the transaction: {rejection}"
+                if rejection
                 else f"without its votes (the header {VOTES_HEADER}), so it is not known whether "
                 "it has worked: either it has no TransactionMiddleware, or a proxy on the "
                 "way drops the header"
             )
-        answer = self._seal.read(text, Answer)
-        if answer.call != call.call:
+        votes = self._seal.read(text, Answer)
+        if votes.call != call.call:
             raise MessageRefused("with the votes of another call: is there a cache on the way?")
-        return answer
+        return votes
 
-    # The second phase, in the place of the service's own participants.
+    # Phase two, as a proxy for the service's participants.
 
     async def commit(self, branch: Branch) -> Ending:
-        """Raises when the service does not answer, unless its own sweep has done it meanwhile."""
+        """Commit a branch. Raises if the request fails, unless the service's sweep resolved it."""
         try:
             return await self._end(self._commit, branch)
         except (httpx.HTTPError, TransactionError):
@@ -238,12 +241,12 @@ class Service:
             if record is None or branch.id in record.ended:
                 return FINISHED
             for incident in await self._decisions.incidents():
-                if incident.gid == str(branch.xid):  # its sweep has found that a person is needed
+                if incident.gid == str(branch.xid):  # its sweep opened an incident
                     return Ending(incident.kind or EndingKind.HEURISTIC_HAZARD, incident.evidence)
             raise
 
     async def rollback(self, branch: Branch) -> Ending:
-        """One request; what it does not reach is rolled back by the service's own sweep."""
+        """Try once to roll back a branch. On failure the service's own sweep rolls it back."""
         try:
             return await self._end(self._rollback, branch)
         except (httpx.HTTPError, TransactionError) as error:
@@ -252,33 +255,35 @@ class Service:
     async def _end(self, branches: list[Branch], branch: Branch) -> Ending:
         branches.append(branch)
         if self._sending is None:
-            # It begins after all tasks that were started with this one have said what they end.
+            # The task starts after the other ready tasks have added their branches.
             self._sending = asyncio.get_running_loop().create_task(self._send())
-        ended = await asyncio.shield(self._sending)
-        if branch.id not in ended.endings:
-            raise TransactionError(f"{self.name} has not ended branch {branch.xid}: {ended.left}")
-        return ended.endings[branch.id]
+        result = await asyncio.shield(self._sending)
+        if branch.id not in result.endings:
+            raise TransactionError(f"{self.name} has not ended branch {branch.xid}: {result.left}")
+        return result.endings[branch.id]
 
     async def _send(self) -> Ended:
         commit, self._commit = tuple(map(Prepared.of, self._commit)), []
         rollback, self._rollback = tuple(map(Prepared.of, self._rollback)), []
         self._sending = None
-        given_up = tuple(self._lost | self._calls.keys())  # no answer counts any more
-        return await self._tell(SecondPhase(self._log, self._id, commit, rollback, given_up))
+        abandoned = tuple(self._lost | self._calls.keys())  # late responses no longer count
+        return await self._tell(SecondPhase(self._log, self._id, commit, rollback, abandoned))
 
-    async def _tell(self, order: SecondPhase) -> Ended:
+    async def _tell(self, message: SecondPhase) -> Ended:
         request = httpx.Request(
             "POST",
             self._address,
-            content=self._seal.sign(order),
+            content=self._seal.sign(message),
             headers={CALL_HEADER: PROBE},
             extensions=_IN_TIME,
         )
         response = await self._sender.handle_async_request(request)
         await response.aread()
         if response.status_code != 200:
-            why = response.headers.get(REFUSED_HEADER) or "is its TransactionMiddleware installed?"
-            raise TransactionError(f"{self._address} answered {response.status_code}: {why}")
+            reason = (
+                response.headers.get(REFUSED_HEADER) or "is its TransactionMiddleware installed?"
+            )
+            raise TransactionError(f"{self._address} answered {response.status_code}: {reason}")
         try:
             return self._seal.read(response.text, Ended)
         except MessageRefused as error:

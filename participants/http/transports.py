@@ -1,4 +1,4 @@
-"""Transports of httpx that carry the running transaction to the services that take part in it."""
+"""httpx transports that propagate the current transaction to participating services."""
 
 from __future__ import annotations
 
@@ -17,14 +17,25 @@ if TYPE_CHECKING:
 
 
 class Transport(httpx.AsyncBaseTransport):
-    """Made by `Services.transport`."""
+    """Transport for `httpx.AsyncClient`, created by `Services.transport`."""
 
     def __init__(self, services: Services, inner: httpx.AsyncBaseTransport) -> None:
         self._services = services
         self._inner = inner
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send the request; its votes are part of the transaction before the answer is returned."""
+        """Send a request and add the service's votes to the current transaction.
+
+        Args:
+            request: The request to send.
+
+        Returns:
+            The response, after its votes have been recorded.
+
+        Raises:
+            TransactionError: The transaction can no longer commit, or has started to finish.
+            OutcomeUnknown: The service may have done the work outside the transaction.
+        """
         transaction = self._services.transaction_for(request.url, blocking=False)
         fences = self._services.fences_for(request.url)
         if transaction is None:
@@ -51,14 +62,14 @@ class Transport(httpx.AsyncBaseTransport):
 
 
 class BlockingTransport(httpx.BaseTransport):
-    """Made by `Services.blocking.transport`."""
+    """Transport for `httpx.Client`, created by `Services.blocking.transport`."""
 
     def __init__(self, services: Services, inner: httpx.BaseTransport) -> None:
         self._services = services
         self._inner = inner
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """The same from a thread of a synchronous transaction."""
+        """Send a request in a synchronous transaction. See `Transport.handle_async_request`."""
         transaction = self._services.transaction_for(request.url, blocking=True)
         fences = self._services.fences_for(request.url)
         if transaction is None:
@@ -87,17 +98,17 @@ class BlockingTransport(httpx.BaseTransport):
 
 @contextmanager
 def _carrying(request: httpx.Request, text: str, transaction: GlobalTransaction) -> Iterator[None]:
-    """For this request alone: one that follows a redirection is made from its headers."""
+    """Add the headers temporarily, because httpx copies a request's headers to its redirect."""
     trace = {} if "traceparent" in request.headers else trace_headers(transaction)
     with _with_headers(request, {CALL_HEADER: text, **trace}):
         yield
 
 
 @contextmanager
-def _with_headers(request: httpx.Request, carried: Mapping[str, str]) -> Iterator[None]:
-    request.headers.update(carried)
+def _with_headers(request: httpx.Request, headers: Mapping[str, str]) -> Iterator[None]:
+    request.headers.update(headers)
     try:
         yield
     finally:
-        for name in carried:
+        for name in headers:
             del request.headers[name]

@@ -1,4 +1,4 @@
-"""For Flask, Django and whatever else speaks WSGI (PEP 3333)."""
+"""Middleware for Flask, Django and any other WSGI application (PEP 3333)."""
 
 from __future__ import annotations
 
@@ -36,11 +36,19 @@ _FENCE = "HTTP_" + FENCE_HEADER.upper().replace("-", "_")
 
 
 class WSGITransactionMiddleware:
-    """`app.wsgi_app = WSGITransactionMiddleware(app.wsgi_app, coordinator=..., secret=...)`.
+    """WSGI middleware that joins the caller's transaction.
 
-    It does the same as `TransactionMiddleware`, for ordinary functions in threads. The first
-    request that needs the coordinator opens it. Raises `ConfigurationError` for a secret that is
-    too short.
+        app.wsgi_app = WSGITransactionMiddleware(app.wsgi_app, coordinator=..., secret=...)
+
+    The equivalent of `TransactionMiddleware` for synchronous applications.
+
+    Args:
+        app: The WSGI application.
+        coordinator: The service's coordinator. The first request that needs it opens it.
+        secret: The secret that all services of the cluster share.
+
+    Raises:
+        ConfigurationError: The secret is too short, or `coordinator` is not a `Coordinator`.
     """
 
     def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
@@ -53,9 +61,9 @@ class WSGITransactionMiddleware:
         try:
             if environ["REQUEST_METHOD"] == "POST" and path.endswith(SECOND_PHASE_PATH):
                 body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
-                answer = self._called.second_phase(body, carried=_CALL in environ)
+                response = self._called.second_phase(body, carried=_CALL in environ)
                 headers = [("Content-Type", "text/plain"), (VOTES_HEADER, PROBE)]
-                return _respond(start_response, 200, headers, self._home.run(answer).encode())
+                return _respond(start_response, 200, headers, self._home.run(response).encode())
             if _FENCE in environ:
                 self._home.run(self._called.refuse_former_holder(environ[_FENCE]))
             header = environ.get(_CALL)
@@ -63,9 +71,9 @@ class WSGITransactionMiddleware:
                 return self._app(environ, start_response)
             trace = environ.get("HTTP_TRACEPARENT")
             transaction, call = self._home.run(self._begin(header, trace))
-        except CallRefused as refused:
-            headers = [(REFUSED_HEADER, str(refused).encode("ascii", "replace").decode())]
-            return _fail(start_response, refused.status, headers, str(refused))
+        except CallRefused as rejected:
+            headers = [(REFUSED_HEADER, str(rejected).encode("ascii", "replace").decode())]
+            return _fail(start_response, rejected.status, headers, str(rejected))
         return self._call(transaction, call, environ, start_response)
 
     async def _begin(self, header: str, trace: str | None) -> tuple[CalledTransaction, str]:
@@ -78,10 +86,10 @@ class WSGITransactionMiddleware:
         environ: dict[str, Any],
         start_response: StartResponse,
     ) -> Iterable[bytes]:
-        answer = _WaitingAnswer()
+        response = _WaitingAnswer()
         token = enter(transaction)
         try:
-            body = answer.collect(self._app(environ, answer.start))
+            body = response.collect(self._app(environ, response.start))
             if not (transaction.is_doomed or transaction.is_over):
                 transaction.hooks.run_before_commit_blocking()
         except BaseException as error:
@@ -92,14 +100,14 @@ class WSGITransactionMiddleware:
             return _fail(start_response, 500, [(VOTES_HEADER, votes)], "internal error")
         finally:
             leave(token)
-        votes = self._end(transaction, call, answer.code, None)
-        start_response(answer.status, [*answer.headers, (VOTES_HEADER, votes)])
+        votes = self._end(transaction, call, response.code, None)
+        start_response(response.status, [*response.headers, (VOTES_HEADER, votes)])
         return [body]
 
     def _end(
         self, transaction: CalledTransaction, call: str, status: int, error: BaseException | None
     ) -> str:
-        """The votes; sessions are told of the end, as after any other transaction."""
+        """End the call and return the votes. After-end hooks run as for any other transaction."""
         try:
             return self._home.run(self._called.end(call, status, error))
         finally:
@@ -107,7 +115,7 @@ class WSGITransactionMiddleware:
 
 
 class _WaitingAnswer:
-    """Holds an answer back until everything that it stands for is prepared."""
+    """Buffers a response until the request's work is prepared."""
 
     def __init__(self) -> None:
         self.status = ""
@@ -123,7 +131,7 @@ class _WaitingAnswer:
         return self._written.append
 
     def collect(self, body: Iterable[bytes]) -> bytes:
-        """The whole body; raises `ConfigurationError` if it is too long to wait for."""
+        """Return the whole body. Raises `ConfigurationError` if it is too long to buffer."""
         length = 0
         try:
             for part in body:
@@ -136,18 +144,18 @@ class _WaitingAnswer:
             if close is not None:
                 close()
         if not self.status:
-            raise ConfigurationError("the application returned without a complete answer")
+            raise ConfigurationError("the application returned without a complete response")
         return b"".join(self._written)
 
 
 def _log(environ: dict[str, Any], error: BaseException) -> None:
-    """As a server does with what leaves an application."""
+    """Write a traceback to `wsgi.errors`, as the server would for an unhandled exception."""
     environ["wsgi.errors"].write("".join(traceback.format_exception(error)))
 
 
-def _fail(start: StartResponse, status: int, headers: Headers, why: str) -> Iterable[bytes]:
+def _fail(start: StartResponse, status: int, headers: Headers, reason: str) -> Iterable[bytes]:
     headers = [("Content-Type", "application/json"), *headers]
-    return _respond(start, status, headers, json.dumps({"error": why}).encode())
+    return _respond(start, status, headers, json.dumps({"error": reason}).encode())
 
 
 def _respond(start: StartResponse, status: int, headers: Headers, body: bytes) -> Iterable[bytes]:

@@ -1,4 +1,4 @@
-"""Kafka as a participant. `participants.kafka.embedded` has brokers for trials."""
+"""Kafka as a transaction participant. `participants.kafka.embedded` runs brokers for tests."""
 
 from __future__ import annotations
 

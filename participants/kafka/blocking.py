@@ -1,6 +1,6 @@
-"""`Kafka.blocking`: the same verbs for synchronous callers, in the threads of their own.
+"""`Kafka.blocking`: the synchronous API.
 
-Everything is done on the event loop of the coordinator; a thread waits until its record is taken,
+All work runs on the coordinator's event loop. The calling thread waits until its record is queued,
 not until it is written.
 """
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class BlockingKafka:
-    """Made by `Kafka`. Every thread of a synchronous transaction may use it at once.
+    """Synchronous API of `Kafka`. The threads of a transaction may use it concurrently.
 
-    Each verb raises `TransactionError` in an asynchronous transaction, and on a thread whose event
-    loop runs, which it would stop. Futures are those of `concurrent.futures`: `result()` waits.
+    Methods raise `TransactionError` in an asynchronous transaction, and on a thread with a running
+    event loop, which they would block. They return `concurrent.futures` futures.
     """
 
     def __init__(self, participant: Kafka) -> None:
@@ -44,40 +44,48 @@ class BlockingKafka:
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
     ) -> Future[RecordMetadata]:
-        """Send a record in the running transaction; see `Kafka.send`."""
+        """Send a record in the current transaction. Arguments and errors are those of `Kafka.send`.
+
+        Returns:
+            A future that completes when the brokers have acknowledged the record.
+        """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
         transaction = self._required("send()")
 
         async def send() -> Future[RecordMetadata]:
-            publisher = await self._publisher(transaction)
+            producer = await self._publisher(transaction)
             return _for_threads(
-                await publisher.send(topic, value, key, partition, timestamp_ms, headers)
+                await producer.send(topic, value, key, partition, timestamp_ms, headers)
             )
 
         return transaction.run(send())
 
     def create_batch(self) -> Batch:
-        """An empty batch; see `Kafka.create_batch`."""
+        """Create an empty batch. See `Kafka.create_batch`."""
         self._required("create_batch()")
         return self._participant._new_batch()
 
     def send_batch(
         self, batch: Batch, topic: str, *, partition: int
     ) -> Future[RecordMetadata | None]:
-        """Send a batch in the running transaction; see `Kafka.send_batch`."""
+        """Send a batch in the current transaction. See `Kafka.send_batch`.
+
+        Returns:
+            A future for the metadata of the first record, or for None if the batch is empty.
+        """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_batch_blocking(batch, topic, partition)
         transaction = self._required("send_batch()")
 
         async def send() -> Future[RecordMetadata | None]:
-            publisher = await self._publisher(transaction)
-            return _for_threads(await publisher.send_batch(batch, topic, partition))
+            producer = await self._publisher(transaction)
+            return _for_threads(await producer.send_batch(batch, topic, partition))
 
         return transaction.run(send())
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
-        """Commit a group's offsets with the running transaction; see `Kafka.send_offsets`."""
+        """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
         if (outbox := self._participant.outbox) is not None:
             raise outbox.no_offsets("blocking.send_offsets()", blocking=True)
         transaction = self._required("send_offsets()")
@@ -87,24 +95,24 @@ class BlockingKafka:
 
         transaction.run(send())
 
-    def _required(self, verb: str) -> GlobalTransaction:
-        return required(f"{self._participant.name}.blocking.{verb}", blocking=True)
+    def _required(self, method: str) -> GlobalTransaction:
+        return required(f"{self._participant.name}.blocking.{method}", blocking=True)
 
     async def _publisher(self, transaction: GlobalTransaction) -> Publisher:
         return await self._participant._opened().publisher(transaction)
 
 
 def _for_threads(future: asyncio.Future[Any]) -> Future[Any]:
-    """The same for threads to wait for; cancelling it changes nothing."""
-    outside: Future[Any] = Future()
-    outside.set_running_or_notify_cancel()
+    """Mirror an asyncio future in a thread-safe future that cannot be cancelled."""
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
 
-    def done(inside: asyncio.Future[Any]) -> None:
-        error = inside.exception()
+    def done(source: asyncio.Future[Any]) -> None:
+        error = source.exception()
         if error is not None:
-            outside.set_exception(error)
+            result.set_exception(error)
         else:
-            outside.set_result(inside.result())
+            result.set_result(source.result())
 
     future.add_done_callback(done)
-    return outside
+    return result

@@ -1,7 +1,7 @@
-"""What must be asked of brokers while they come up: who is there, and make this topic.
+"""Admin requests for embedded brokers: list the live brokers and create topics.
 
-Plain blocking requests, one connection each, so that a server can be started without an event loop
-and without a client library that has opinions of its own about brokers that do not answer yet.
+Each request blocks on a connection of its own. Brokers can thus be started without an event loop,
+and without a client library's retry behavior for brokers that are not up yet.
 """
 
 from __future__ import annotations
@@ -42,44 +42,44 @@ _CREATE_MS_MAX = 30_000
 
 
 def listed_brokers(port: int, seconds: float) -> set[int]:
-    """The node ids that the broker on this port knows to be alive.
+    """Return the ids of the live nodes known to the broker on `port`.
 
-    Raises `OSError` while nobody answers there within that time.
+    Raises `OSError` if the broker does not respond in time.
     """
-    answer = _ask(port, seconds, METADATA, [], False)
-    return {each.node_id for each in answer.brokers}
+    response = _ask(port, seconds, METADATA, [], False)
+    return {broker.node_id for broker in response.brokers}
 
 
 def leaderless(port: int, topic: str, seconds: float) -> bool:
-    """Whether the broker on this port does not know the topic yet with a leader everywhere."""
-    (found,) = _ask(port, seconds, METADATA, [topic], False).topics
-    leaders = [each.leader_id for each in found.partitions]
-    return bool(found.error_code) or not leaders or min(leaders) < 0
+    """Return whether the broker on `port` lacks the topic or a leader for any partition."""
+    (metadata,) = _ask(port, seconds, METADATA, [topic], False).topics
+    leaders = [partition.leader_id for partition in metadata.partitions]
+    return bool(metadata.error_code) or not leaders or min(leaders) < 0
 
 
 def create_topic(
     port: int, name: str, partitions: int, settings: Mapping[str, str], seconds: float
 ) -> None:
-    """Raises `ConfigurationError` with the broker's own words when it refuses."""
+    """Create a topic. Raises `ConfigurationError` with the broker's message on failure."""
     topic = name, partitions, _BY_DEFAULT, (), list(settings.items())
-    (made,) = _ask(port, seconds, CREATE_TOPICS, [topic], _CREATE_MS_MAX, False).topics
-    if made.error_code:
-        why = made.error_message or f"error {made.error_code}"
-        raise ConfigurationError(f"topic {name!r} cannot be created: {why}")
+    (result,) = _ask(port, seconds, CREATE_TOPICS, [topic], _CREATE_MS_MAX, False).topics
+    if result.error_code:
+        reason = result.error_message or f"error {result.error_code}"
+        raise ConfigurationError(f"topic {name!r} cannot be created: {reason}")
 
 
-def _ask(port: int, seconds: float, form: Form, *fields: object) -> Any:
+def _ask(port: int, seconds: float, codec: Form, *fields: object) -> Any:
     with socket.create_connection(("127.0.0.1", port), seconds) as connection:
-        connection.sendall(framed(form, 0, form.write(*fields)))
+        connection.sendall(framed(codec, 0, codec.write(*fields)))
         length = int.from_bytes(_exactly(connection, 4))
-        return form.read(_exactly(connection, length))
+        return codec.read(_exactly(connection, length))
 
 
 def _exactly(connection: socket.socket, length: int) -> bytes:
     content = b""
     while len(content) < length:
-        more = connection.recv(length - len(content))
-        if not more:
+        chunk = connection.recv(length - len(content))
+        if not chunk:
             raise ConnectionResetError("the broker closed the connection")
-        content += more
+        content += chunk
     return content

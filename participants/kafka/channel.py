@@ -1,7 +1,7 @@
-"""One connection to a broker, from when it has shaken hands.
+"""A connection to one broker, after the handshake.
 
-aiokafka connects and authenticates; then what arrives is read here, since a stream, a task and a
-timer for every answer cost the processor more than the answer itself.
+aiokafka connects and authenticates. Responses are then read here, because aiokafka's stream, task
+and timer for each response cost more CPU time than the response itself.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from syncpoint.participants.kafka.messages import Request
 from syncpoint.participants.kafka.wire import framed, silenced_ms
 
 SESSION_SHARE = 0.75
-"""Of the time for which a broker lets a user in, until nothing more is asked on the connection."""
+"""Fraction of the broker's SASL session lifetime after which a connection is retired."""
 
 _SIZE_BYTES = 4
 _NUMBERS = 2**31
 
 
 class ConnectionLost(Exception):
-    """The connection ended before the answer came."""
+    """The connection closed before the response arrived."""
 
 
 class Channel(asyncio.Protocol):
-    """Sends requests at once, and tells answers apart by their number.
+    """Pipelined broker connection that matches responses to requests by correlation id.
 
-    `connection` is one of `private.connect`; nothing else may use it any more.
+    Takes exclusive ownership of `connection`, which comes from `aiokafka_compat.connect`.
     """
 
     def __init__(self, connection: Any) -> None:
         self.waiting = 0
-        """How many requests the broker has not answered, also if nobody waits for it any more."""
+        """Number of unanswered requests, including those whose caller was cancelled."""
         self.is_silenced = False
-        """The broker reads nothing from it now, since this client has exceeded a quota."""
+        """True while the broker has muted the connection because the client exceeded a quota."""
         self.versions: Mapping[int, tuple[int, int]] = private.versions(connection)
         self._connection = connection
         self._loop = asyncio.get_running_loop()
@@ -61,78 +61,78 @@ class Channel(asyncio.Protocol):
 
     @property
     def is_fit(self) -> bool:
-        """Whether to ask more on it.
+        """Whether the connection may take more requests.
 
-        Not when the broker is about to end the session, nor when it has rested for so long that
-        somebody on the way may have dropped it.
+        False if the SASL session is about to expire, or if the connection has been idle for so long
+        that a firewall or proxy may have dropped it.
         """
         now = self._loop.time()
-        rests = not self.waiting and now - self._used_at > IDLE_SECONDS_MOST
-        return not (rests or now >= self._retires_at or self._transport.is_closing())
+        is_idle = not self.waiting and now - self._used_at > IDLE_SECONDS_MOST
+        return not (is_idle or now >= self._retires_at or self._transport.is_closing())
 
     @property
     def silent_seconds(self) -> float:
-        """For how long the broker still reads nothing from it."""
+        """Seconds until the broker stops throttling this connection."""
         return 0.0 if self._silence is None else self._silence.when() - self._loop.time()
 
-    def ask(self, request: Request, until: float) -> asyncio.Future[Any]:
-        """Send it; the future has the answer if it comes until then, by the loop's clock.
+    def ask(self, request: Request, deadline: float) -> asyncio.Future[Any]:
+        """Send a request and return a future for its response.
 
-        Else it fails with `TimeoutError`, or with `ConnectionLost`. Cancelling it leaves the
-        connection usable: the answer is dropped when it comes. Raises `Unsupported`, and then
-        nothing was sent.
+        The future fails with `TimeoutError` at `deadline` (event loop time), or with
+        `BrokerConnectionLost`. Cancelling it leaves the connection usable: the response is
+        discarded. Raises `UnsupportedApiVersion` without sending anything.
         """
         request.check(self.versions)
-        answer = self._loop.create_future()
+        response = self._loop.create_future()
         if self._transport.is_closing():
-            _fail(answer, ConnectionLost("it is closed"))
-            return answer
-        self._number = number = (self._number + 1) % _NUMBERS
-        self._asked[number] = request, answer
+            _fail(response, ConnectionLost("it is closed"))
+            return response
+        self._number = correlation_id = (self._number + 1) % _NUMBERS
+        self._asked[correlation_id] = request, response
         self.waiting += 1
-        self._alarm.set(answer, until, partial(_late, answer))
-        self._transport.write(framed(request.form, number, request.content))
-        return answer
+        self._alarm.set(response, deadline, partial(_late, response))
+        self._transport.write(framed(request.form, correlation_id, request.content))
+        return response
 
     def retire(self) -> None:
-        """Hang up as soon as all that was asked is answered."""
+        """Close the connection once all pending requests have been answered."""
         self._is_retired = True
         if not self.waiting or self._transport.is_closing():
             self.hang_up()
 
     def hang_up(self) -> asyncio.Future[None]:
-        """Close at once; requests under way fail. Done when the socket is closed."""
+        """Close now, failing pending requests. The future completes when the socket closes."""
         self._end(None)
         return private.hang_up(self._connection)
 
-    # What the event loop calls.
+    # asyncio.Protocol callbacks.
 
     def data_received(self, data: bytes) -> None:
-        """What cannot be read is raised, and with that asyncio ends the connection."""
-        arrived = self._arrived
-        arrived += data
-        while len(arrived) >= _SIZE_BYTES:
-            end = _SIZE_BYTES + int.from_bytes(arrived[:_SIZE_BYTES])
-            if len(arrived) < end:
+        """Dispatch complete responses. A decoding error makes asyncio disconnect."""
+        buffer = self._arrived
+        buffer += data
+        while len(buffer) >= _SIZE_BYTES:
+            end = _SIZE_BYTES + int.from_bytes(buffer[:_SIZE_BYTES])
+            if len(buffer) < end:
                 break
-            answer = bytes(arrived[_SIZE_BYTES:end])
-            del arrived[:end]
-            self._take(answer)
+            response = bytes(buffer[_SIZE_BYTES:end])
+            del buffer[:end]
+            self._take(response)
         self._used_at = self._loop.time()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end(error)
-        self._before.connection_lost(error)  # so that aiokafka lets go of its part
+        self._before.connection_lost(error)  # lets aiokafka release its resources
 
-    def _take(self, answer: bytes) -> None:
-        number = int.from_bytes(answer[:4])
-        request, future = self._asked[number]
+    def _take(self, response: bytes) -> None:
+        correlation_id = int.from_bytes(response[:4])
+        request, future = self._asked[correlation_id]
         if not future.done():
-            future.set_result(request.form.read(answer))
-        del self._asked[number]
+            future.set_result(request.form.read(response))
+        del self._asked[correlation_id]
         self.waiting -= 1
         self._alarm.clear(future)
-        if milliseconds := silenced_ms(request.form, answer):
+        if milliseconds := silenced_ms(request.form, response):
             self._be_silenced(milliseconds / 1000)
         if self._is_retired and not self.waiting:
             self.hang_up()
@@ -152,17 +152,17 @@ class Channel(asyncio.Protocol):
             self._silence.cancel()
             self._be_heard()
         self.waiting = 0
-        asked, self._asked = self._asked, {}
-        for _, future in asked.values():
+        pending, self._asked = self._asked, {}
+        for _, future in pending.values():
             self._alarm.clear(future)
             _fail(future, ConnectionLost(one_line(error) if error else "it was closed"))
 
     def _look_if_idle(self) -> None:
-        left = self._used_at + IDLE_SECONDS_MOST - self._loop.time()
-        if left <= 0 and not self._asked:
+        remaining = self._used_at + IDLE_SECONDS_MOST - self._loop.time()
+        if remaining <= 0 and not self._asked:
             self.hang_up()
         else:
-            seconds = IDLE_SECONDS_MOST if self._asked else left
+            seconds = IDLE_SECONDS_MOST if self._asked else remaining
             self._idle = self._loop.call_later(seconds, self._look_if_idle)
 
 
@@ -173,4 +173,4 @@ def _late(future: asyncio.Future[Any]) -> None:
 def _fail(future: asyncio.Future[Any], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # who waits may have been cancelled just now, and look no more
+        future.exception()  # mark it as retrieved: the waiter may just have been cancelled

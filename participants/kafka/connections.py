@@ -1,12 +1,12 @@
-"""Connections to brokers, shared by everything that one participant does on one event loop.
+"""Pool of broker connections, shared by all work of one participant on one event loop.
 
-A broker works on one request of a connection at a time. So several connections to a broker are
-opened as they are needed, and a request goes where the fewest wait. Requests that must arrive in
-order are sent one after the answer to another.
+A broker handles one request per connection at a time. The pool therefore opens several connections
+to a broker on demand and picks the least loaded. Callers that need ordering await each response
+before they send the next request.
 
-A client that writes more than its quota is silenced: the broker reads nothing more from the
-connection for a while. Records wait for that, as the broker wants. All other requests, such as the
-end of a transaction for which readers wait, go over another connection.
+A broker throttles a client that exceeds its quota by muting the connection for a while. Produce
+requests wait for the throttle to end, as the broker intends. All other requests use another
+connection, in particular EndTxn, which consumers are waiting for.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import ssl
 from collections import defaultdict
 from collections.abc import Mapping
 from itertools import chain
-from operator import attrgetter
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
@@ -28,22 +27,23 @@ from syncpoint.participants.kafka.messages import Code, Request, Unsupported
 from syncpoint.participants.kafka.wire import PRODUCE
 
 CONNECTIONS_MAX = 8
-"""To one broker."""
+"""Per broker."""
 SILENCED_MAX = 8
-"""So many more where some are silenced."""
+"""Additional connections allowed per broker when some are throttled."""
 
 _CLOSING_SECONDS_MAX = 1.0
 _REFUSALS: dict[int, str] = {
-    Code.UNSUPPORTED_SASL_MECHANISM: "it does not offer this sasl_mechanism",
-    Code.ILLEGAL_SASL_STATE: "it takes no SASL there",
-    Code.SASL_AUTHENTICATION_FAILED: "it does not accept user and password",
+    Code.UNSUPPORTED_SASL_MECHANISM: "the broker does not offer this sasl_mechanism",
+    Code.ILLEGAL_SASL_STATE: "the listener does not use SASL",
+    Code.SASL_AUTHENTICATION_FAILED: "the broker rejected the username or password",
 }
 
 
 class KafkaUnavailable(TransactionError):
-    """The brokers did not answer in time, or cannot answer now: the same call may be repeated soon.
+    """The brokers timed out or are temporarily unavailable. The call may be retried.
 
-    `sent` is False when it is certain that the request has not reached a broker.
+    Attributes:
+        sent: False if the request certainly did not reach a broker.
     """
 
     def __init__(self, message: str, *, sent: bool = True) -> None:
@@ -52,37 +52,38 @@ class KafkaUnavailable(TransactionError):
 
 
 class Connections:
-    """Asks brokers by their address. Nothing is connected before it is needed."""
+    """Sends requests to brokers by address, connecting on demand."""
 
-    def __init__(self, name: str, location: Location) -> None:
+    def __init__(self, name: str, config: Location) -> None:
         self._name = name
-        self._location = location
+        self._location = config
         self._open: defaultdict[Address, list[Channel]] = defaultdict(list)
         self._opening: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._retired: list[Channel] = []
         self._closed = False
 
     async def ask(self, address: Address, request: Request, seconds: float) -> Any:
-        """One request, one answer, connecting included. Cancelling leaves nothing behind.
+        """Send a request, connecting if necessary, and return the response. Safe to cancel.
 
-        Raises `KafkaUnavailable` when it cannot be sent or the answer is lost, then it may or may
-        not have been carried out; `ConfigurationError` when the broker will not have us, or does
-        not know the request.
+        Raises:
+            KafkaUnavailable: The request could not be sent or its response was lost. It may or may
+                not have been applied.
+            ConfigurationError: The broker rejects this client or does not support the request.
         """
-        until = asyncio.get_running_loop().time() + seconds
+        deadline = asyncio.get_running_loop().time() + seconds
         has_records = request.form is PRODUCE
         connection = self.at_hand(address, has_records=has_records)
         try:
             if connection is None:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     connection = await self._connection(address, has_records=has_records)
             if connection.silent_seconds > seconds:
                 raise self._held_back(address, connection)
-            return await connection.ask(request, until)
+            return await connection.ask(request, deadline)
         except TimeoutError as error:
             is_stuck = connection is not None and not connection.is_silenced
             if connection and is_stuck and seconds >= self._location.request_timeout:
-                connection.hang_up()  # whatever waits behind it would wait in vain
+                connection.hang_up()  # requests queued behind this one would time out too
             raise KafkaUnavailable(
                 f"{self._name}: broker {_shown(address)} does not answer {request.name} within "
                 f"{seconds:g} s",
@@ -101,17 +102,17 @@ class Connections:
 
     @property
     def silence(self) -> str:
-        """Why a broker takes no more records just now; empty if all do."""
-        silenced = (
-            _told(address, each)
+        """Message about a broker that is throttling this client, or "" if none is."""
+        reasons = (
+            _told(address, connection)
             for address, connections in self._open.items()
-            for each in connections
-            if each.is_silenced
+            for connection in connections
+            if connection.is_silenced
         )
-        return next(silenced, "")
+        return next(reasons, "")
 
     async def versions(self, address: Address) -> Mapping[int, tuple[int, int]]:
-        """Least and greatest version of each request that the broker knows. Raises as `ask`."""
+        """Return the broker's (min, max) version for each API key. Raises like `request`."""
         try:
             async with asyncio.timeout(self._location.request_timeout):
                 return (await self._connection(address)).versions
@@ -119,31 +120,31 @@ class Connections:
             raise self._silent(address) from error
 
     async def close(self) -> None:
-        """Requests under way fail as lost. Nothing can be asked afterwards."""
+        """Close the pool permanently. Pending requests fail with `KafkaUnavailable`."""
         self._closed = True
-        for opening in list(self._opening.values()):
-            async with opening:
-                pass  # what was being opened is closed by whoever opened it
+        for lock in list(self._opening.values()):
+            async with lock:
+                pass  # the task that is connecting closes its own connection
         connections = [*chain.from_iterable(self._open.values()), *self._retired]
-        ends = [each.hang_up() for each in connections]
+        closing = [connection.hang_up() for connection in connections]
         self._open.clear()
         self._retired.clear()
-        if ends:
-            await asyncio.wait(ends, timeout=_CLOSING_SECONDS_MAX)
-        await asyncio.sleep(0)  # a handshake that failed just now has been closed, and ends here
+        if closing:
+            await asyncio.wait(closing, timeout=_CLOSING_SECONDS_MAX)
+        await asyncio.sleep(0)  # let a handshake that just failed finish closing
 
     def at_hand(self, address: Address, *, has_records: bool = False) -> Channel | None:
-        """The connection to ask on; None when another one should be opened first."""
+        """Return a connection to use now, or None if a new one should be opened first."""
         best = self._best(address, has_records)
         if best is None or self._is_enough(address, best, has_records):
             return best
-        is_coming = self._opening[address].locked() and not best.is_silenced
-        return best if is_coming else None
+        is_connecting = self._opening[address].locked() and not best.is_silenced
+        return best if is_connecting else None
 
     async def _connection(self, address: Address, *, has_records: bool = False) -> Channel:
-        at_hand = self.at_hand(address, has_records=has_records)
-        if at_hand is not None:
-            return at_hand
+        available = self.at_hand(address, has_records=has_records)
+        if available is not None:
+            return available
         async with self._opening[address]:
             best = self._best(address, has_records)
             if best is not None and self._is_enough(address, best, has_records):
@@ -151,7 +152,7 @@ class Connections:
             return await self._connect(address)
 
     def _best(self, address: Address, has_records: bool) -> Channel | None:
-        """That with the fewest requests: of the silenced ones for records, if there are any."""
+        """Return the least loaded usable connection. Produce requests prefer throttled ones."""
         connections = self._open[address]
         while connections:
             best = min(connections, key=_silenced_first if has_records else _silenced_last)
@@ -159,11 +160,13 @@ class Connections:
                 return best
             connections.remove(best)
             best.retire()
-            self._retired = [each for each in (*self._retired, best) if each.is_connected]
+            self._retired = [
+                connection for connection in (*self._retired, best) if connection.is_connected
+            ]
         return None
 
     def _is_enough(self, address: Address, best: Channel, has_records: bool) -> bool:
-        """Whether to ask on it, rather than to open another one."""
+        """Return whether to use `best` instead of opening another connection."""
         count = len(self._open[address])
         if best.is_silenced:
             return has_records or count >= CONNECTIONS_MAX + SILENCED_MAX
@@ -193,38 +196,38 @@ class Connections:
             raise self._refused(
                 address,
                 f"its certificate is not accepted: {error.verify_message}",
-                "name the authority that signed it in ssl_cafile, and the broker as the "
-                "certificate does in bootstrap_servers and advertised.listeners",
+                "set ssl_cafile to the CA that signed it, and use the certificate's host name in "
+                "bootstrap_servers and advertised.listeners",
             ) from error
         except ssl.SSLEOFError as error:
             raise self._unreachable(address, error) from error
         except ssl.SSLError as error:
-            what = f"no TLS connection can be made: {error.reason or one_line(error)}"
-            fix = "set security_protocol as the broker's listener has it"
-            raise self._refused(address, what, fix) from error
+            problem = f"no TLS connection can be made: {error.reason or one_line(error)}"
+            fix = "set security_protocol to match the broker's listener"
+            raise self._refused(address, problem, fix) from error
         except socket.gaierror as error:
             if error.errno == socket.EAI_AGAIN:
                 raise self._unreachable(address, error) from error
-            what = f"the name {address[0]!r} is unknown"
+            problem = f"the name {address[0]!r} is unknown"
             fix = "correct bootstrap_servers, or the broker's advertised.listeners"
-            raise self._refused(address, what, fix) from error
+            raise self._refused(address, problem, fix) from error
         except OSError as error:
             raise self._unreachable(address, error) from error
         except private.KafkaError as error:
-            refusal = _REFUSALS.get(private.code_of(error) or 0)
-            if refusal is None:
+            sasl_problem = _REFUSALS.get(private.code_of(error) or 0)
+            if sasl_problem is None:
                 raise self._unreachable(address, error) from error
             fix = "correct security_protocol and the sasl_ options, or the broker's users"
-            raise self._refused(address, refusal, fix) from error
+            raise self._refused(address, sasl_problem, fix) from error
         except (AssertionError, ValueError) as error:
-            # What aiokafka raises when the other side of a SASL exchange proves to be wrong.
-            what = f"its answer is not Kafka's: {one_line(error)}"
+            # aiokafka raises these when the peer's side of a SASL exchange is invalid.
+            problem = f"its response is not valid Kafka protocol: {one_line(error)}"
             fix = "correct bootstrap_servers and the sasl_ options"
-            raise self._refused(address, what, fix) from error
+            raise self._refused(address, problem, fix) from error
 
-    def _refused(self, address: Address, what: str, fix: str) -> ConfigurationError:
+    def _refused(self, address: Address, problem: str, fix: str) -> ConfigurationError:
         return ConfigurationError(
-            f"participant {self._name!r} at broker {_shown(address)}: {what}. Fix: {fix}"
+            f"participant {self._name!r} at broker {_shown(address)}: {problem}. Fix: {fix}"
         )
 
     def _unreachable(self, address: Address, error: BaseException) -> KafkaUnavailable:
@@ -236,7 +239,7 @@ class Connections:
 
     def _silent(self, address: Address) -> KafkaUnavailable:
         return KafkaUnavailable(
-            f"participant {self._name!r}: nothing answers as Kafka does at {_shown(address)}",
+            f"participant {self._name!r}: no Kafka broker responds at {_shown(address)}",
             sent=False,
         )
 
@@ -244,7 +247,8 @@ class Connections:
         return KafkaUnavailable(f"{self._name}: {_told(address, connection)}", sent=False)
 
 
-_silenced_last = attrgetter("is_silenced", "waiting")
+def _silenced_last(connection: Channel) -> tuple[bool, int]:
+    return connection.is_silenced, connection.waiting
 
 
 def _silenced_first(connection: Channel) -> tuple[bool, int]:
@@ -253,9 +257,9 @@ def _silenced_first(connection: Channel) -> tuple[bool, int]:
 
 def _told(address: Address, connection: Channel) -> str:
     return (
-        f"broker {_shown(address)} takes nothing of this client for "
-        f"{connection.silent_seconds:.0f} s, since it has exceeded its quota: send less, or raise "
-        "producer_byte_rate or request_percentage with kafka-configs.sh"
+        f"broker {_shown(address)} is throttling this client for {connection.silent_seconds:.0f} "
+        "s because it has exceeded its quota: send less, or raise producer_byte_rate or "
+        "request_percentage with kafka-configs.sh"
     )
 
 

@@ -1,10 +1,10 @@
-"""Read a record, write a database, commit both or neither.
+"""Consume records with exactly-once effects on the other participants.
 
-The group's offset is committed by the same transaction as what was done with the record, so that
-each record has its effect exactly once, whoever crashes and whoever gets the partitions next. Two
-rules make that true (KIP-447): an offset is committed as a member of the generation in which its
-partition was ours, which a member that lost it meanwhile is no more; and whoever gets a partition
-waits until no transaction that may still move its offset is open.
+The group's offset is committed in the same transaction as the handler's work, so each record takes
+effect exactly once despite crashes and rebalances. This relies on two rules of KIP-447. An offset
+is committed with the generation in which the partition was assigned, which fences a member that has
+since lost it. And a partition's new owner waits until no open transaction can still change its
+offset.
 """
 
 from __future__ import annotations
@@ -48,13 +48,20 @@ Handle = Callable[[ConsumerRecord], Awaitable[object]]
 
 
 class Consumer:
-    """Runs a function for every record of some topics, each in a transaction of its own.
+    """Runs a handler for every record of some topics, each in its own transaction.
 
-    `events` is a participant of `coordinator` in mode `prepared` or `last_resource`. The records
-    are read from its brokers as a member of `group`, of which any number of processes may run.
-    `timeout` is the deadline of each transaction in seconds, by default that of the settings.
-    `start` is where a group without an offset begins: `earliest` or `latest`. `options` go to the
-    `AIOKafkaConsumer`. Raises `ConfigurationError` for arguments that cannot work.
+    Args:
+        coordinator: The coordinator that runs the transactions.
+        events: A Kafka participant of `coordinator`, in mode `prepared` or `last_resource`. Records
+            are read from its brokers.
+        topics: The topic or topics to consume.
+        group: The consumer group. Any number of processes may join it.
+        timeout: Timeout of each transaction in seconds. Defaults to the coordinator's setting.
+        start: Where a group without a committed offset starts: `earliest` or `latest`.
+        **options: Further options for `AIOKafkaConsumer`.
+
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
@@ -79,9 +86,9 @@ class Consumer:
                 "consume with mode prepared or last_resource"
             )
         if not isinstance(group, str) or not group:
-            raise ConfigurationError(f"group is the name of a consumer group, not {group!r}")
+            raise ConfigurationError(f"group must be the name of a consumer group, not {group!r}")
         if start not in ("earliest", "latest"):
-            raise ConfigurationError(f"start is 'earliest' or 'latest', not {start!r}")
+            raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
         self._coordinator = coordinator
         self._events = events
         self._topics = _checked_topics(topics)
@@ -99,24 +106,29 @@ class Consumer:
         self._is_running = False
         self._membership: Group | None = None
         self._next: dict[TopicPartition, int | None] = {}
-        """The first offset that is not done, of each partition that is ours; None: not known."""
+        """First unprocessed offset of each assigned partition, or None if it must be fetched."""
 
     async def run(self, handle: Handle) -> NoReturn:
-        """Handle records until cancelled, or until `handle` raises, which is raised unchanged.
+        """Handle records until cancelled or until `handle` raises.
 
-        `handle` runs inside the transaction, so its work on participants commits together with the
-        offset. The records of one partition come in order, one after the other. When `handle`
-        raises, nothing of its work is done, and the record is the first of the next run; `handle`
-        itself decides what becomes of a record that cannot be handled. After an abort whose reason
-        may pass the record is handled again, with growing pauses.
+        The records of a partition are handled one at a time, in order. After a transient abort the
+        record is retried with backoff. Any other exception from `handle` rolls back its work and
+        propagates unchanged, and the next run starts with that record. `handle` must therefore deal
+        with records that can never be processed.
 
-        Raises `TransactionError` while the coordinator is closed, and `ConfigurationError` for a
-        second run at the same time.
+        Args:
+            handle: Coroutine function that takes a `ConsumerRecord`. It runs inside the
+                transaction, so its work on participants commits together with the offset.
+
+        Raises:
+            TransactionError: The coordinator is closed.
+            ConfigurationError: This consumer is already running.
         """
         self._coordinator.engine()
         if self._is_running:
             raise ConfigurationError(
-                f"this consumer of group {self._group} runs already: make one for each member"
+                f"this consumer of group {self._group} is already running: create one for each "
+                "member"
             )
         self._is_running = True
         try:
@@ -130,21 +142,27 @@ class Consumer:
         try:
             consumer.subscribe(self._topics, listener=_Listener(self, consumer))
             while True:
-                found = await consumer.getmany(
+                batches = await consumer.getmany(
                     timeout_ms=int(POLL_SECONDS * 1000), max_records=RECORDS_MAX
                 )
                 membership = self._membership
-                for partition, records in found.items():
+                for partition, records in batches.items():
                     await self._handle_all(handle, membership, partition, records)
         finally:
             await consumer.stop()
 
     def assigned(self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]) -> None:
-        """The group has given these partitions, and no others, to this member."""
+        """Record a new partition assignment. Called on a rebalance.
+
+        Args:
+            consumer: The underlying aiokafka consumer.
+            partitions: All partitions now assigned to this member.
+        """
         self._membership = Group.of(consumer)
         self._next = dict.fromkeys(partitions)
 
     def revoked(self) -> None:
+        """Clear the partition assignment. Called on a rebalance."""
         self._membership, self._next = None, {}
 
     async def _handle_all(
@@ -154,16 +172,16 @@ class Consumer:
         partition: TopicPartition,
         records: Iterable[ConsumerRecord],
     ) -> None:
-        """In order, as long as the partition is ours; who has it next begins with what is left."""
+        """Handle records in order while the partition stays assigned to this member."""
         for record in records:
             while membership is not None:
-                following = await self._following(partition, membership)
-                if following is None or record.offset < following:
-                    break  # somebody else's, or done
+                next_offset = await self._following(partition, membership)
+                if next_offset is None or record.offset < next_offset:
+                    break  # reassigned, or already processed
                 await self._handle_one(handle, membership, partition, record)
 
     async def _following(self, partition: TopicPartition, membership: Group) -> int | None:
-        """The first offset that is not done, once nothing is open that may move it."""
+        """Return the first unprocessed offset once stable, or None if the partition is lost."""
         failures = 0
         while membership is self._membership and partition in self._next:
             known = self._next[partition]
@@ -183,7 +201,7 @@ class Consumer:
     async def _handle_one(
         self, handle: Handle, membership: Group, partition: TopicPartition, record: ConsumerRecord
     ) -> None:
-        """One transaction, or more until one has committed or the partition is not ours."""
+        """Handle one record, retrying until it commits or the partition is lost."""
         failures = 0
         while membership is self._membership:
             try:
@@ -191,16 +209,16 @@ class Consumer:
                     handling: object = handle(record)
                     if not inspect.isawaitable(handling):
                         raise ConfigurationError(
-                            f"{handle!r} handles records, and is no coroutine function: write "
+                            f"the record handler {handle!r} is not a coroutine function: write "
                             "`async def`"
                         )
                     await handling
                     await self._events.send_offsets({partition: record.offset + 1}, membership)
             except NoMember as error:
-                failures += 1  # until the consumer itself learns that it has lost the partition
+                failures += 1  # wait until the consumer notices that it lost the partition
                 await self._pause(partition, failures, error)
             except OutcomeUnknown:
-                self._next[partition] = None  # the offset tells, once it is settled
+                self._next[partition] = None  # the stable offset will reveal the outcome
                 return
             except Exception as error:
                 if not another_attempt_may_help(error):
@@ -214,42 +232,42 @@ class Consumer:
     async def _pause(
         self, partition: TopicPartition, failures: int, error: TransactionError | Exception
     ) -> None:
-        why = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
-        where = f"{partition.topic}/{partition.partition}"
-        fields = {"group": self._group, "partition": where, "reason": why}
+        reason = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
+        partition_name = f"{partition.topic}/{partition.partition}"
+        fields = {"group": self._group, "partition": partition_name, "reason": reason}
         level = retry_level(failures)
-        message = "group %s tries again at %s: %s"
+        message = "group %s is retrying %s: %s"
         log_event(logger, level, "consumer-retries", message, *fields.values(), **fields)
         await asyncio.sleep(pause_before(failures))
 
 
 def _checked_topics(topics: object) -> list[str]:
-    named = [topics] if isinstance(topics, str) else topics
-    named = list(named) if isinstance(named, Iterable) else []
-    if not named or not all(isinstance(each, str) and each for each in named):
+    names = [topics] if isinstance(topics, str) else topics
+    names = list(names) if isinstance(names, Iterable) else []
+    if not names or not all(isinstance(name, str) and name for name in names):
         raise ConfigurationError(f"topics is {topics!r:.120}: give the names of one topic or more")
-    return named
+    return names
 
 
-def _checked_options(given: dict[str, Any], ours: Collection[str]) -> dict[str, Any]:
+def _checked_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
     known = set(inspect.signature(AIOKafkaConsumer).parameters) - {"topics", "loop"}
     for name in given:
-        if name in ours:
+        if name in reserved:
             raise ConfigurationError(
-                f"{name} is an option that a Consumer sets itself, by its own arguments and those "
-                "of its participant"
+                f"{name} is set by the Consumer itself, from its own arguments and those of its "
+                "participant"
             )
         if name not in known:
             raise ConfigurationError(
-                f"{name} is no option of an AIOKafkaConsumer: {did_you_mean(name, known)}"
+                f"{name} is not an option of AIOKafkaConsumer: {did_you_mean(name, known)}"
             )
     return given
 
 
 class _Listener(ConsumerRebalanceListener):  # type: ignore[misc]
-    def __init__(self, consumer: Consumer, of: AIOKafkaConsumer) -> None:
+    def __init__(self, consumer: Consumer, client: AIOKafkaConsumer) -> None:
         self._consumer = consumer
-        self._of = of
+        self._of = client
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
         self._consumer.revoked()

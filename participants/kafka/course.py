@@ -1,4 +1,4 @@
-"""What everything that is sent for one branch shares: producer id, deadline, first failure."""
+"""State shared by all sends of one branch: producer id, deadline and first failure."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ PAUSE_MOST = 0.5
 
 
 TakeId = Callable[[float], Awaitable[tuple[str, Producer] | None]]
-"""Within so many seconds, an id that is used again and its producer; None where there is none."""
+"""Takes a timeout and returns a pooled id with its producer, or None if pooling is unavailable."""
 
 
 class OpenBranch:
-    """The course of one branch up to its vote.
+    """The producer state of one branch, up to its vote.
 
-    `timeout_ms` is after how long the broker may abort the transaction by itself, `deadline` until
-    when everything is tried again, in seconds of the loop's clock.
+    `timeout_ms` is the Kafka transaction timeout. Requests are retried until `deadline`, in event
+    loop time.
     """
 
     def __init__(
@@ -36,33 +36,33 @@ class OpenBranch:
         self.cluster = cluster
         self.transactional_id = transactional_id
         self.may_be_open = False
-        """A request that begins the transaction at the broker may have arrived there."""
+        """True once a request that opens the transaction may have reached the broker."""
         self.failure: TransactionAborted | None = None
         self.lanes: dict[tuple[str, int], Lane] = {}
-        """What the branch writes, by topic and partition."""
+        """The branch's queues, by topic and partition."""
         self._deadline = deadline
         self._loop = asyncio.get_running_loop()
         self.producer: Producer | None = None
-        """Set once the branch has begun at the brokers."""
+        """Set by `initialize`."""
         self._is_settled = asyncio.Event()
-        """There is a producer, or a failure."""
+        """Set once there is a producer or a failure."""
         self._timeout_ms = timeout_ms
         self._take_id = take_id
 
     async def begin(self) -> Producer:
-        """Get the branch its producer, once. Raises `TransactionAborted`.
+        """Obtain the branch's producer id and epoch, once. Raises `TransactionAborted`.
 
-        See `Cluster.init_producer_id`: an answer that was lost is never asked for again. The
-        request might still arrive once the branch is prepared, and would abort it.
+        InitProducerId is not retried after a lost response: the first request could arrive after
+        the branch is prepared, and would abort it.
         """
         try:
-            taken = None if self._take_id is None else await self._take_id(self.seconds_left)
-            if taken is None:
+            pooled = None if self._take_id is None else await self._take_id(self.seconds_left)
+            if pooled is None:
                 self.producer = await self.cluster.init_producer_id(
                     self.transactional_id, self._timeout_ms, self.seconds_left
                 )
             else:
-                self.transactional_id, self.producer = taken
+                self.transactional_id, self.producer = pooled
         except (KafkaUnavailable, LogUnavailable) as error:
             raise TransactionAborted(str(error), retryable=True) from error
         except TransactionError as error:
@@ -72,7 +72,7 @@ class OpenBranch:
         return self.producer
 
     async def begun(self) -> Producer:
-        """Wait until there is a producer; raises `TransactionAborted` if there will be none."""
+        """Wait for the producer id and epoch. Raises `TransactionAborted` if the branch fails."""
         await self._is_settled.wait()
         self.raise_failure()
         assert self.producer is not None
@@ -80,34 +80,34 @@ class OpenBranch:
 
     @property
     def seconds_left(self) -> float:
-        """Until the deadline; a little above 0 when it has passed."""
+        """Seconds until the deadline, or a small positive number once it has passed."""
         return max(self._deadline - self._loop.time(), 0.001)
 
-    async def pause(self, seconds: float, why: str) -> float:
-        """Wait, look again where the leaders are, and return how long to wait the next time.
+    async def pause(self, seconds: float, reason: str) -> float:
+        """Sleep, refresh the partition leaders, and return the next backoff delay.
 
-        Raises `TransactionAborted` (retryable) with `why` at the deadline.
+        Raises a retryable `TransactionAborted` with `reason` once the deadline has passed.
         """
         if self._loop.time() >= self._deadline:
-            raise self.too_late(why)
+            raise self.too_late(reason)
         await asyncio.sleep(min(seconds, self.seconds_left))
         with suppress(KafkaUnavailable):
             await self.cluster.refresh()
         return min(seconds * 2, PAUSE_MOST)
 
-    def too_late(self, why: str) -> TransactionAborted:
-        return TransactionAborted(f"the deadline was near: {why}", retryable=True)
+    def too_late(self, reason: str) -> TransactionAborted:
+        return TransactionAborted(f"the deadline was near: {reason}", retryable=True)
 
     def fail(self, failure: TransactionAborted) -> None:
-        """The branch cannot commit any more; the first reason stands."""
+        """Mark the branch as unable to commit. The first failure is kept."""
         self.failure = self.failure or failure
         self._is_settled.set()
         self.fail_records(self.failure)
 
     def fail_records(self, failure: TransactionAborted) -> None:
-        """Whoever waits for one hears of it."""
-        for lane in self.lanes.values():
-            lane.fail(failure)
+        """Fail the futures of all queued records."""
+        for queue in self.lanes.values():
+            queue.fail(failure)
 
     def raise_failure(self) -> None:
         if self.failure is not None:

@@ -1,8 +1,8 @@
-"""Real Kafka brokers without root, without Docker: one, or a cluster on this machine.
+"""Run a local cluster of real Kafka brokers, without root or Docker.
 
-`Brokers` runs Apache Kafka from its published jars (`jars`) on the Java that is there (`java`),
-with data directories of its own, listening on 127.0.0.1 only, as plain text. For demonstrations
-and tests: everything is deleted by `close()`, or when this process dies, however it dies.
+`Brokers` runs Apache Kafka from its published jars (see `jars` and `java`). The brokers have
+temporary data directories and listen in plain text on 127.0.0.1 only. Meant for demos and tests:
+all data is deleted by `close()`, or when this process exits for any reason.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _ANSWER_SECONDS_MAX = 5.0
 
 
 class Broker(Server):
-    """One of `Brokers`, both broker and controller."""
+    """One node of `Brokers`, acting as both broker and controller."""
 
     def _configure(self, settings: Mapping[str, str]) -> None:
         lines = (f"{name}={value}\n" for name, value in settings.items())
@@ -37,13 +37,16 @@ class Broker(Server):
 
 
 class Brokers(Servers[Broker]):
-    """A cluster, of one broker unless told otherwise. Methods block: from asyncio call them through
-    `asyncio.to_thread`.
+    """An embedded Kafka cluster. Methods block: from asyncio, use `asyncio.to_thread`.
 
-    `settings` go into `server.properties`, over the defaults. On three brokers, topics have three
-    replicas of which two must be in sync. Topics are not created by using them. `command` is that
-    of `java` without the program, found when it is not given; the Java of a broker, not of the
-    tools around it, gets the `java_options` too.
+    With three or more brokers, topics have three replicas, of which two must be in sync. Topics are
+    not created automatically.
+
+    Args:
+        count: Number of brokers.
+        settings: Overrides for `server.properties`.
+        command: The `java` command line without the main class. Detected by default.
+        java_options: Extra JVM options for the brokers, but not for Kafka's tools.
     """
 
     def __init__(
@@ -61,23 +64,31 @@ class Brokers(Servers[Broker]):
 
     @property
     def bootstrap_servers(self) -> str:
-        """Where all of them are, for `Kafka` and for any client."""
+        """The addresses of all brokers, for `Kafka` or any other client."""
         return ",".join(broker.address for broker in self.each)
 
     def create_topic(self, name: str, partitions: int = 1, **settings: object) -> str:
-        """Create a topic, and return its name once every running broker knows its leaders.
+        """Create a topic and wait until every running broker knows its leaders.
 
-        Settings have `_` where Kafka has a dot: `retention_ms=1000`. Raises `ConfigurationError`
-        with the broker's words when it refuses.
+        Args:
+            name: The topic name.
+            partitions: Number of partitions.
+            **settings: Topic configuration, with `_` in place of dots: `retention_ms=1000`.
+
+        Returns:
+            The topic name.
+
+        Raises:
+            ConfigurationError: The broker rejected the topic, or no leader was elected in time.
         """
         dotted = {key.replace("_", "."): _value(value) for key, value in settings.items()}
         running = [broker for broker in self.each if broker.is_running]
         port = running[0].port
         bootstrap.create_topic(port, name, partitions, dotted, START_SECONDS_MAX)
-        give_up = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + START_SECONDS_MAX
         for broker in running:
             while bootstrap.leaderless(broker.port, name, _ANSWER_SECONDS_MAX):
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     raise ConfigurationError(f"topic {name!r} gets no leader: {broker.complaint()}")
                 time.sleep(_POLL_SECONDS)
         return name
@@ -89,10 +100,10 @@ class Brokers(Servers[Broker]):
     def _lay_out(self) -> None:
         assert self._java is not None
         ports = free_ports(2 * len(self.each))
-        places = [Place(each.number, ports.pop(), ports.pop()) for each in self.each]
-        for broker, place in zip(self.each, places, strict=True):
-            broker.port = place.port
-            broker._configure({**server_properties(place, places), **self.settings})
+        nodes = [Place(member.number, ports.pop(), ports.pop()) for member in self.each]
+        for broker, node in zip(self.each, nodes, strict=True):
+            broker.port = node.port
+            broker._configure({**server_properties(node, nodes), **self.settings})
         cluster_id = new_cluster_id()
         running = [broker._format(self._java, cluster_id) for broker in self.each]
         codes = [process.wait() for process in running]
@@ -105,12 +116,12 @@ class Brokers(Servers[Broker]):
         program, *rest = self._java
         return [program, *self._java_options, *rest, "kafka.Kafka", "properties"]
 
-    def _wait_until_ready(self, servers: Sequence[Broker], give_up: float) -> None:
-        """Until every running one answers and knows all of them."""
+    def _wait_until_ready(self, servers: Sequence[Broker], deadline: float) -> None:
+        """Wait until every running broker responds and knows all the others."""
         running = [broker for broker in self.each if broker.is_running or broker in servers]
         expected = {broker.number for broker in running}
         for broker in running:
-            broker.wait_until(partial(_knows, broker, expected), give_up, "Kafka broker")
+            broker.wait_until(partial(_knows, broker, expected), deadline, "Kafka broker")
 
 
 def _run_once(command: Sequence[str], java_option: str) -> None:
@@ -121,7 +132,7 @@ def _run_once(command: Sequence[str], java_option: str) -> None:
 
 
 def _knows(broker: Broker, expected: set[int]) -> bool:
-    """The port accepts long before the broker answers, and it answers before it knows the rest."""
+    """Return whether the broker lists all `expected` nodes. An open port does not imply that."""
     with suppress(OSError):
         return set(bootstrap.listed_brokers(broker.port, _ANSWER_SECONDS_MAX)) >= expected
     return False

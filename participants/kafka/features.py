@@ -1,6 +1,6 @@
-"""The levels of a cluster's features, which brokers tell behind their versions: KIP-584.
+"""Decode a cluster's finalized feature levels (KIP-584).
 
-They stand in a tag of the answer to ApiVersions v3, whose head has no tags of its own.
+They are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
 """
 
 from __future__ import annotations
@@ -13,10 +13,9 @@ from syncpoint.participants.kafka.forms import INT16, INT32, TEXT, message, read
 from syncpoint.participants.kafka.wire import Form
 
 TRANSACTION_VERSION = "transaction.version"
-"""From level 2 on every transaction of an id has an epoch of its own (KIP-890)."""
+"""From level 2, each transaction of a transactional id has its own epoch (KIP-890)."""
 
 _FINALIZED = 2
-"""The tag."""
 
 
 class Features(NamedTuple):
@@ -24,14 +23,14 @@ class Features(NamedTuple):
     levels: Mapping[str, int]
 
 
-def _read(answer: bytes) -> Features:
-    stream = BytesIO(answer)
-    stream.seek(INT32.size)  # the number of the request
+def _read(response: bytes) -> Features:
+    stream = BytesIO(response)
+    stream.seek(INT32.size)  # correlation id
     (code,) = INT16.unpack(stream.read(INT16.size))
     for _ in range(read_varint(stream) - 1):
-        stream.seek(3 * INT16.size, 1)  # a request, and its least and greatest version
+        stream.seek(3 * INT16.size, 1)  # API key, min version, max version
         skip_tags(stream)
-    stream.seek(INT32.size, 1)  # for how long to be silent
+    stream.seek(INT32.size, 1)  # throttle_time_ms
     levels: dict[str, int] = {}
     for _ in range(read_varint(stream)):
         tag, size = read_varint(stream), read_varint(stream)

@@ -1,13 +1,15 @@
-"""Ends branches, of this process or of any other, by their transactional id and their token.
+"""Commit, roll back and recover Kafka branches, whichever process started them.
 
-Commit and abort are EndTxn with the saved producer id and epoch, found through FindCoordinator: no
-producer is needed, and none is begun. The token is in the log before anybody may commit the branch,
-and nobody else begins a producer with its id. The rules for ids that are used again are those of
-`ids`. Where brokers cannot do that, an id is the name of its one branch, and is ended by EndTxn v0;
-InitProducerId, which aborts and fences, is then sent only for a branch whose abort stands.
+Commit and abort send EndTxn, with the producer id and epoch from the branch's token, to the
+coordinator found by FindCoordinator. No producer is needed or initialized. The token is in the
+decision log before any process may commit the branch, and no other client initializes its id.
 
-Nothing is ended while a partition that it wrote to has no leader: Kafka 4 would call it complete
-without the marker there (KAFKA-20734), and readers of that partition would wait for ever.
+See `transactional_ids` for the rules of pooled ids. If the brokers do not support pooling, the
+transactional id is the branch's Xid and is finished with EndTxn v0. InitProducerId, which aborts
+and fences, is then sent only once the branch's abort has been decided.
+
+A transaction is never finished while a partition it wrote to has no leader. Kafka 4 would complete
+it without writing the marker there (KAFKA-20734), blocking that partition's consumers indefinitely.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ _DIGITS = re.compile("[0-9a-f]{16}")
 
 
 class Written(msgspec.Struct, frozen=True, array_like=True):
-    """Records of a branch in one partition: the first offset, -1 if unknown, and how many."""
+    """The records a branch wrote to one partition: first offset (-1 if unknown) and count."""
 
     topic: str
     partition: int
@@ -74,12 +76,15 @@ class Written(msgspec.Struct, frozen=True, array_like=True):
 
 
 _USED_AGAIN = b"\xc1"
-"""Before the token of a branch whose id is used again. MessagePack has no such byte: a release that
-knows no such ids leaves the branch to others, instead of looking for it under its name."""
+"""Prefix of the token of a branch with a pooled id.
+
+The byte is invalid MessagePack, so a release without id pooling leaves the branch to other
+processes instead of looking for it under its Xid.
+"""
 
 
 class BranchToken(msgspec.Struct, frozen=True, array_like=True):
-    """What a vote hands on to whoever ends the branch."""
+    """The data in a vote that lets any process finish the branch."""
 
     producer_id: int
     epoch: int
@@ -87,11 +92,11 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
     groups: tuple[str, ...] = ()
     """The consumer groups whose offsets it commits."""
     transactional_id: str = ""
-    """One that is used again; empty where the branch's own name is the id."""
+    """The pooled id, or empty if the Xid is the transactional id."""
 
     @property
     def is_vote(self) -> bool:
-        """It tells what was written, and not only where the branch is open."""
+        """True if the token records what was written, and does not merely locate the branch."""
         return bool(self.written or self.groups)
 
     @property
@@ -104,7 +109,7 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, token: bytes) -> BranchToken | None:
-        """None when there is no token: the branch was found by recovery."""
+        """Decode a token. Returns None for an empty one, as on a branch found by recovery."""
         if not token:
             return None
         try:
@@ -114,12 +119,12 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 def id_of(branch: Branch, token: BranchToken | None) -> str:
-    """The transactional id of a branch."""
+    """Return a branch's transactional id: the pooled id in its token, or else its Xid."""
     return (token.transactional_id if token is not None else "") or str(branch.xid)
 
 
 class _End(NamedTuple):
-    """How a transaction ended, what the coordinator said of the id, and the code of EndTxn."""
+    """A finished transaction's status, with the id's state and the EndTxn code if relevant."""
 
     fate: Fate
     described: Described | None = None
@@ -127,265 +132,285 @@ class _End(NamedTuple):
 
 
 class Finisher:
-    """What recovery needs of Kafka. Every method may be called by several at once, and repeated.
+    """Runs phase two and recovery for Kafka. Methods are idempotent and may run concurrently.
 
-    Raises `KafkaUnavailable` when the same call may be repeated soon; `RequestRefused`, naming the
-    access right that is missing, or `ConfigurationError` when a person must change something first.
+    They raise `KafkaUnavailable` if the call may be retried. If an operator must act first, they
+    raise `ConfigurationError`, or `RequestRefused` naming the missing ACL.
     """
 
-    def __init__(self, name: str, cluster: Cluster, ids: Ids | None = None) -> None:
+    def __init__(self, name: str, cluster: Cluster, id_pool: Ids | None = None) -> None:
         self._name = name
         self._cluster = cluster
-        self._ids = ids
+        self._ids = id_pool
         self._unchecked: set[BranchId] = set()
 
     async def commit(self, branch: Branch, *, recent: bool) -> Ending:
-        """EndTxn commit. FINISHED only when the coordinator says that this branch is committed.
+        """Commit a branch. Returns FINISHED only if the coordinator confirms the commit.
 
-        Unless it is `recent`, what it wrote is looked for afterwards: an open transaction does not
-        keep records from being deleted, and the commit says nothing of it.
+        Unless the branch is `recent`, also verify that its records still exist: an open transaction
+        does not protect records from retention, and the commit succeeds regardless.
         """
         token = await self._token(branch)
-        name = id_of(branch, token)
+        transactional_id = id_of(branch, token)
         saved = None if token is None else token.producer
         if token is not None and not recent:
-            described = await self._cluster.describe(name)
-            if described is not None and _fate(described, token) is Fate.OPEN:
-                self._unchecked.add(branch.id)  # what ended before may have expired since, rightly
-                await self._need_leaders(described.partitions, fresh=True)
-        end = await self._end(name, token, commit=True, fresh=not recent)
-        if end.fate is Fate.PASSED:
+            description = await self._cluster.describe(transactional_id)
+            if description is not None and _fate(description, token) is Fate.OPEN:
+                self._unchecked.add(branch.id)  # only if still open: committed records may expire
+                await self._need_leaders(description.partitions, fresh=True)
+        outcome = await self._end(transactional_id, token, commit=True, fresh=not recent)
+        if outcome.fate is Fate.PASSED:
             return FINISHED
-        if end.fate is not Fate.COMMITTED:
-            return _against_commit(name, saved, end)
+        if outcome.fate is not Fate.COMMITTED:
+            return _against_commit(transactional_id, saved, outcome)
         if token is not None and branch.id in self._unchecked:
             lost = await self._lost(token)
             self._unchecked.discard(branch.id)
             if lost:
-                means = f"it is committed, but records of it are gone, unread: {lost}"
-                told = evidence(name, saved, end.described, end.code, means)
-                return Ending(EndingKind.HEURISTIC_HAZARD, told)
-        self._cluster.forget(name)
+                conclusion = (
+                    "it is committed, but some of its records were deleted before they were "
+                    f"read: {lost}"
+                )
+                details = evidence(
+                    transactional_id, saved, outcome.described, outcome.code, conclusion
+                )
+                return Ending(EndingKind.HEURISTIC_HAZARD, details)
+        self._cluster.forget(transactional_id)
         return FINISHED
 
     def commit_at_once(self, branch: Branch) -> Send | None:
-        """EndTxn over a connection that is there, for a branch that voted here and not long ago.
+        """Return a fast-path commit for a branch that recently voted here, or None if unavailable.
 
-        The answer is FINISHED, or None for everything that `commit` has to look into.
+        It sends EndTxn on an existing connection, and reports FINISHED, or None if the caller must
+        fall back to `commit`.
         """
         token = BranchToken.decode(branch.token)
         if token is None:
             return None
         if not self._are_led(token):
             return None
-        name = id_of(branch, token)
-        connection = self._cluster.connection_to(name)
+        transactional_id = id_of(branch, token)
+        connection = self._cluster.connection_to(transactional_id)
         if connection is None:
             return None
-        return partial(self._send_commit, connection, _end_request(name, token, commit=True), token)
+        return partial(
+            self._send_commit, connection, _end_request(transactional_id, token, commit=True), token
+        )
 
     def _send_commit(
         self,
         connection: Channel,
         request: Request,
         token: BranchToken,
-        ended: Callable[[Ending | None], None],
+        on_done: Callable[[Ending | None], None],
     ) -> None:
-        def answered(answer: asyncio.Future[Any]) -> None:
-            error = answer.exception()
+        def on_response(response: asyncio.Future[Any]) -> None:
+            error = response.exception()
             if isinstance(error, TimeoutError):
-                connection.hang_up()  # whatever waits behind it would wait in vain
-            is_done = error is None and answer.result().error_code == Code.NONE
+                connection.hang_up()  # requests queued behind this one would time out too
+            is_done = error is None and response.result().error_code == Code.NONE
             if is_done:
-                self._goes_on(token, answer.result())
-            ended(FINISHED if is_done else None)
+                self._goes_on(token, response.result())
+            on_done(FINISHED if is_done else None)
 
         until = asyncio.get_running_loop().time() + self._cluster.request_timeout
-        connection.ask(request, until).add_done_callback(answered)
+        connection.ask(request, until).add_done_callback(on_response)
 
     async def roll_back(self, branch: Branch) -> Ending:
-        """For a branch whose abort stands: abort it, and fence whoever may still write to it.
+        """Abort a branch whose abort has been decided, and fence its producer.
 
-        An id that the coordinator has never seen, or has forgotten, is FINISHED.
+        Returns FINISHED for an id that the coordinator has never seen or has expired.
         """
         token = await self._token(branch)
-        name = id_of(branch, token)
+        transactional_id = id_of(branch, token)
         saved = None if token is None else token.producer
-        described = await self._cluster.describe(name)
-        if described is None:
+        description = await self._cluster.describe(transactional_id)
+        if description is None:
             return FINISHED
         if token is not None and token.transactional_id:
-            return await self._abort(token, described)
-        fate = read_state(described, saved)
-        if fate is Fate.COMMITTED:
-            means = "somebody committed it, though its abort stands"
-            told = evidence(name, saved, described, None, means)
-            return Ending(EndingKind.HEURISTIC_COMMIT, told)
-        await self._need_leaders(described.partitions, fresh=True)
+            return await self._abort(token, description)
+        status = read_state(description, saved)
+        if status is Fate.COMMITTED:
+            conclusion = "it was committed although the decision is to abort"
+            details = evidence(transactional_id, saved, description, None, conclusion)
+            return Ending(EndingKind.HEURISTIC_COMMIT, details)
+        await self._need_leaders(description.partitions, fresh=True)
         await self._need_coordinators(() if token is None else token.groups, fresh=True)
-        await self._fence(name, saved, fate, described)
-        self._cluster.forget(name)
+        await self._fence(transactional_id, saved, status, description)
+        self._cluster.forget(transactional_id)
         return FINISHED
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        """End a last resource as asked if it is still open; answer how it ended.
+        """Commit or abort a last resource if it is still open, and return the actual outcome.
 
-        The coordinator puts commits and aborts in order, so that all who ask agree. ABORT is
-        answered after the id was fenced. Raises `ConfigurationError` when a stranger's producer
-        has wiped out how it ended.
+        The coordinator serializes commits and aborts, so all callers agree. ABORT is returned only
+        after the id is fenced. Raises `ConfigurationError` if a foreign producer has overwritten
+        the outcome.
         """
         token = await self._token(branch)
-        name = id_of(branch, token)
+        transactional_id = id_of(branch, token)
         saved = None if token is None else token.producer
-        end = await self._end(name, token, commit=commit, fresh=not commit)
-        match end.fate:
+        outcome = await self._end(transactional_id, token, commit=commit, fresh=not commit)
+        match outcome.fate:
             case Fate.COMMITTED:
-                self._cluster.forget(name)
+                self._cluster.forget(transactional_id)
                 return Verdict.COMMIT
             case Fate.PASSED:
-                raise KafkaUnavailable(f"{self._name}: the decision log knows how {name} ended")
+                raise KafkaUnavailable(
+                    f"{self._name}: the decision log knows how {transactional_id} ended"
+                )
             case Fate.ABORTED if token is not None and token.transactional_id:
-                return Verdict.ABORT  # its epoch has risen
+                return Verdict.ABORT  # the abort already bumped the epoch
             case Fate.ABORTED | Fate.FENCED:
-                await self._fence(name, saved, end.fate, end.described)
-                self._cluster.forget(name)
+                await self._fence(transactional_id, saved, outcome.fate, outcome.described)
+                self._cluster.forget(transactional_id)
                 return Verdict.ABORT
-        means = (
-            "how it ended cannot be told any more. Find out who else uses ids that begin with "
+        conclusion = (
+            "its outcome can no longer be determined. Find out who else uses ids that begin with "
             "'sp:', and read the topic to see whether its records are committed"
         )
         raise ConfigurationError(
-            f"{self._name}: {evidence(name, saved, end.described, end.code, means)}"
+            f"{self._name}: "
+            f"{evidence(transactional_id, saved, outcome.described, outcome.code, conclusion)}"
         )
 
     async def recover(self, log: LogId) -> list[Branch]:
-        """The open transactions of a log, of all brokers. All of them or an error.
+        """List the open branches of a decision log on all brokers. Raises rather than omit any.
 
-        Those whose ids are used again have a token, which tells where they are open.
+        Branches with a pooled id have a token that names the id.
 
-        Brokers leave out, without a word, what we may not see, and what a partition without a
-        leader keeps; an id that moves meanwhile may be missed. So all of that is looked at too.
+        Brokers silently omit ids that the principal may not describe and ids in leaderless
+        partitions, and an id whose coordinator moves may be missed. All three cases are checked.
         """
         await self._check_right(log)
-        before = await self._state_leaders()
-        answers = await self._cluster.ask_every_broker(
+        leaders_before = await self._state_leaders()
+        responses = await self._cluster.ask_every_broker(
             lambda: messages.list_transactions([OPEN_STATE])
         )
-        found: list[Branch] = []
-        others: set[str] = set()
-        for answer in answers:
-            if answer.error_code in messages.COORDINATOR_MOVES:
+        branches: list[Branch] = []
+        pooled_ids: set[str] = set()
+        for response in responses:
+            if response.error_code in messages.COORDINATOR_MOVES:
                 raise KafkaUnavailable(
                     f"{self._name} does not list its transactions yet: "
-                    f"{code_name(answer.error_code)}"
+                    f"{code_name(response.error_code)}"
                 )
-            if answer.error_code:
-                raise RequestRefused(answer.error_code, f"{self._name}: ListTransactions")
-            names = [name for name, *_ in answer.transaction_states]
+            if response.error_code:
+                raise RequestRefused(response.error_code, f"{self._name}: ListTransactions")
+            names = [name for name, *_ in response.transaction_states]
             xids = map(Xid.parse, names)
-            found += [Branch(xid, self._name) for xid in xids if xid and xid.log == log]
-            others |= {name for name in names if is_used_again(name, log)}
-        if before != await self._state_leaders():
-            raise KafkaUnavailable(f"{self._name}: coordinators moved while they were asked")
-        return found + await self._noted(others, log)
+            branches += [Branch(xid, self._name) for xid in xids if xid and xid.log == log]
+            pooled_ids |= {name for name in names if is_used_again(name, log)}
+        if leaders_before != await self._state_leaders():
+            raise KafkaUnavailable(
+                f"{self._name}: transaction coordinators moved during the listing"
+            )
+        return branches + await self._noted(pooled_ids, log)
 
     async def _noted(self, transactional_ids: Collection[str], log: LogId) -> list[Branch]:
-        """The branches for which these ids are used; read after they were seen open.
+        """Return the branches assigned to these pooled ids. Call after listing the ids as open.
 
-        An id may have been given on meanwhile: then it is the later branch, which is open or will
-        be. An id without a note, as after an old backup of the log was restored, is shown under a
-        name that the log has forgotten, so that a person decides.
+        If an id was reassigned in between, the later branch is returned, which is or will be open.
+        An id without an assignment, for example after restoring an old backup of the log, gets a
+        placeholder Xid that the log treats as forgotten, so that an operator decides.
         """
         if self._ids is None:
             return []
-        uses = {each.transactional_id: each for each in await self._ids.uses(transactional_ids)}
-        found = []
+        assignments = {
+            entry.transactional_id: entry for entry in await self._ids.uses(transactional_ids)
+        }
+        branches = []
         for name in sorted(transactional_ids):
-            use = uses.get(name)
-            if use is not None:
-                token = BranchToken(use.producer_id, use.epoch, transactional_id=name)
-                found.append(Branch(use.branch, self._name, token.encode()))
+            assignment = assignments.get(name)
+            if assignment is not None:
+                token = BranchToken(assignment.producer_id, assignment.epoch, transactional_id=name)
+                branches.append(Branch(assignment.branch, self._name, token.encode()))
                 continue
-            described = await self._cluster.describe(name)
-            if described is not None and described.state == OPEN_STATE:
-                producer = described.producer
+            description = await self._cluster.describe(name)
+            if description is not None and description.state == OPEN_STATE:
+                producer = description.producer
                 token = BranchToken(producer.producer_id, producer.epoch, transactional_id=name)
-                found.append(Branch(unknown_branch(name, log), self._name, token.encode()))
-        return found
+                branches.append(Branch(unknown_branch(name, log), self._name, token.encode()))
+        return branches
 
     async def located(self, branch: Branch) -> Branch:
-        """The same branch with a token, if its id is one that is used again."""
+        """Return the branch with a token filled in if it uses a pooled id."""
         token = await self._token(branch)
         return branch if token is None else replace(branch, token=token.encode())
 
     async def _token(self, branch: Branch) -> BranchToken | None:
-        """The vote's; or else where the branch is open, if its id is one that is used again."""
+        """Return the vote's token, or else one built from the branch's pooled id assignment."""
         token = BranchToken.decode(branch.token)
         if token is not None or self._ids is None:
             return token
-        use = await self._ids.use_of(branch.xid)
-        if use is None:
+        assignment = await self._ids.use_of(branch.xid)
+        if assignment is None:
             return None
-        return BranchToken(use.producer_id, use.epoch, transactional_id=use.transactional_id)
+        return BranchToken(
+            assignment.producer_id, assignment.epoch, transactional_id=assignment.transactional_id
+        )
 
-    # Ending.
+    # Completion.
 
     async def _end(
-        self, name: str, token: BranchToken | None, *, commit: bool, fresh: bool
+        self, transactional_id: str, token: BranchToken | None, *, commit: bool, fresh: bool
     ) -> _End:
-        """EndTxn until it has ended, by us or before; never OPEN.
+        """Send EndTxn until the transaction is finished, by this call or earlier. Never OPEN.
 
-        Unless `fresh`, leaders are looked for in the metadata at hand: who has just written knows.
+        Unless `fresh`, cached leaders are trusted, since a process that has just written knows
+        them.
         """
         if token is None:
-            described = await self._cluster.describe(name)
-            fate = read_state(described, None)
-            if fate is not Fate.OPEN or described is None:
-                return _End(fate, described)
-            saved, partitions = described.producer, list(described.partitions)
+            description = await self._cluster.describe(transactional_id)
+            status = read_state(description, None)
+            if status is not Fate.OPEN or description is None:
+                return _End(status, description)
+            saved, partitions = description.producer, list(description.partitions)
         else:
             saved = token.producer
-            partitions = [(each.topic, each.partition) for each in token.written]
+            partitions = [(written.topic, written.partition) for written in token.written]
             await self._need_coordinators(token.groups, fresh=fresh)
         await self._need_leaders(partitions, fresh=fresh)
-        patience = Patience(self._cluster.request_timeout)
-        asked = token or BranchToken(saved.producer_id, saved.epoch)
-        request = _end_request(name, asked, commit=commit)
+        retry = Patience(self._cluster.request_timeout)
+        effective_token = token or BranchToken(saved.producer_id, saved.epoch)
+        request = _end_request(transactional_id, effective_token, commit=commit)
         while True:
-            answer = await self._cluster.ask_coordinator(name, request, patience.left)
-            code = answer.error_code
+            response = await self._cluster.ask_coordinator(transactional_id, request, retry.left)
+            code = response.error_code
             match read_end(code):
                 case Meaning.DONE:
-                    self._goes_on(asked, answer)
+                    self._goes_on(effective_token, response)
                     return _End(Fate.COMMITTED if commit else Fate.ABORTED)
                 case Meaning.REFUSED:
-                    raise RequestRefused(code, f"{self._name}: EndTxn of {name}")
+                    raise RequestRefused(code, f"{self._name}: EndTxn of {transactional_id}")
                 case Meaning.LOOK:
-                    described = await self._cluster.describe(name)
-                    fate = _fate(described, asked)
-                    if await self._is_given_on(asked):
-                        fate = Fate.PASSED
-                    if fate is not Fate.OPEN:
-                        return _End(fate, described, code)
-            if not await patience.pause():
-                raise KafkaUnavailable(f"{self._name}: EndTxn of {name}: {code_name(code)}")
+                    description = await self._cluster.describe(transactional_id)
+                    status = _fate(description, effective_token)
+                    if await self._is_given_on(effective_token):
+                        status = Fate.PASSED
+                    if status is not Fate.OPEN:
+                        return _End(status, description, code)
+            if not await retry.pause():
+                raise KafkaUnavailable(
+                    f"{self._name}: EndTxn of {transactional_id}: {code_name(code)}"
+                )
 
-    async def _abort(self, token: BranchToken, described: Described) -> Ending:
-        """Abort a branch whose id is used again: that alone shuts out its producer."""
-        name, saved = token.transactional_id, token.producer
-        if described.producer == saved:
-            await self._need_leaders(described.partitions, fresh=True)
-        end = await self._end(name, token, commit=False, fresh=True)
-        if end.fate is not Fate.COMMITTED:
+    async def _abort(self, token: BranchToken, description: Described) -> Ending:
+        """Abort a branch with a pooled id. EndTxn v5 also fences its producer."""
+        transactional_id, saved = token.transactional_id, token.producer
+        if description.producer == saved:
+            await self._need_leaders(description.partitions, fresh=True)
+        outcome = await self._end(transactional_id, token, commit=False, fresh=True)
+        if outcome.fate is not Fate.COMMITTED:
             return FINISHED
-        means = "somebody committed it, though its abort stands"
-        told = evidence(name, saved, end.described, end.code, means)
-        return Ending(EndingKind.HEURISTIC_COMMIT, told)
+        conclusion = "it was committed although the decision is to abort"
+        details = evidence(transactional_id, saved, outcome.described, outcome.code, conclusion)
+        return Ending(EndingKind.HEURISTIC_COMMIT, details)
 
-    def _goes_on(self, token: BranchToken, answer: Any) -> None:
+    def _goes_on(self, token: BranchToken, response: Any) -> None:
         if token.transactional_id and self._ids is not None:
-            following = Producer(answer.producer_id, answer.producer_epoch)
-            self._ids.goes_on(token.transactional_id, token.producer, following)
+            next_producer = Producer(response.producer_id, response.producer_epoch)
+            self._ids.goes_on(token.transactional_id, token.producer, next_producer)
 
     async def _is_given_on(self, token: BranchToken) -> bool:
         if not token.transactional_id or self._ids is None:
@@ -393,35 +418,41 @@ class Finisher:
         return await self._ids.is_given_on(token.transactional_id, token.producer)
 
     async def _fence(
-        self, name: str, saved: Producer | None, fate: Fate, described: Described | None
+        self,
+        transactional_id: str,
+        saved: Producer | None,
+        status: Fate,
+        description: Described | None,
     ) -> None:
-        """Abort what is open, and see to it that nobody can begin anew with the saved producer."""
-        if fate is Fate.FENCED:
+        """Abort any open transaction, and ensure that the saved producer cannot start another."""
+        if status is Fate.FENCED:
             return
-        is_ended = fate is Fate.ABORTED and described is not None
-        if is_ended and described is not None and not may_still_write(described, saved):
+        is_ended = status is Fate.ABORTED and description is not None
+        if is_ended and description is not None and not may_still_write(description, saved):
             return
-        await self._cluster.init_producer_id(name, FENCE_TIMEOUT_MS)
+        await self._cluster.init_producer_id(transactional_id, FENCE_TIMEOUT_MS)
 
     async def _need_leaders(self, partitions: Iterable[tuple[str, int]], *, fresh: bool) -> None:
-        """Raises `KafkaUnavailable` if one has none. Deleted topics need no marker any more."""
+        """Raise `KafkaUnavailable` if a partition has no leader. Deleted topics need no marker."""
         for topic, partition in partitions:
             if not fresh and self._cluster.leader(topic, partition) is not None:
                 continue
             try:
-                found = await self._cluster.topic(topic)
+                metadata = await self._cluster.topic(topic)
             except RequestRefused:
-                continue  # deleted, or we may not look at it
-            if partition in found.partitions and partition not in found.leaders:
+                continue  # deleted, or not authorized
+            if partition in metadata.partitions and partition not in metadata.leaders:
                 raise KafkaUnavailable(
-                    f"{self._name}: {topic}/{partition} has no leader just now, and a transaction "
-                    "that wrote to it can be ended only when it has one: start its brokers"
+                    f"{self._name}: {topic}/{partition} currently has no leader, and a "
+                    "transaction that wrote to it cannot be finished until it has one: start its "
+                    "brokers"
                 )
 
     async def _need_coordinators(self, groups: Iterable[str], *, fresh: bool) -> None:
-        """The same of the partitions that keep the offsets of these consumer groups.
+        """Raise `KafkaUnavailable` if a group's offsets partition has no leader.
 
-        Who may commit offsets may ask for their coordinators, but not for those partitions.
+        Uses FindCoordinator, which the ACL for committing offsets allows, unlike describing that
+        partition.
         """
         for group in groups:
             if not fresh and self._cluster.has_group_coordinator(group):
@@ -429,45 +460,45 @@ class Finisher:
             try:
                 await self._cluster.find_group_coordinator(group)
             except RequestRefused:
-                continue  # we may not look at it
+                continue  # not authorized
             except KafkaUnavailable as error:
                 raise KafkaUnavailable(
-                    f"{error}. A transaction that commits its offsets can be ended only when there "
-                    "is one: start its brokers"
+                    f"{error}. A transaction that commits the group's offsets cannot be finished "
+                    "until there is one: start its brokers"
                 ) from error
 
     def _are_led(self, token: BranchToken) -> bool:
-        """Whether all that it wrote to has leaders, as far as is known without asking."""
+        """Return whether the cache has a leader for everything the branch wrote to."""
         leader = self._cluster.leader
         return all(
-            leader(each.topic, each.partition) is not None for each in token.written
+            leader(written.topic, written.partition) is not None for written in token.written
         ) and all(map(self._cluster.has_group_coordinator, token.groups))
 
-    # Looking.
+    # Verification.
 
     async def _lost(self, token: BranchToken) -> str:
-        """Which records are there no more, in words; what we may not look at counts as there."""
+        """Describe the branch's deleted records, or return "". Unauthorized topics are skipped."""
         lost = []
         for written in token.written:
             try:
-                gone = await self._look(written)
+                problem = await self._look(written)
             except RequestRefused as error:
                 if right_needed(error.code):
                     continue
                 if error.code != Code.UNKNOWN_TOPIC_OR_PARTITION:
                     raise
-                gone = "the topic or the partition is deleted"
-            if gone:
-                lost.append(f"{written.topic}/{written.partition}: {gone}")
+                problem = "the topic or the partition is deleted"
+            if problem:
+                lost.append(f"{written.topic}/{written.partition}: {problem}")
         return "; ".join(lost)
 
     async def _look(self, written: Written) -> str:
-        patience = Patience(self._cluster.request_timeout)
+        retry = Patience(self._cluster.request_timeout)
         while True:
             try:
                 return await self._gone(written)
-            except KafkaUnavailable:  # as when its leader has just changed
-                if not await patience.pause():
+            except KafkaUnavailable:  # for example, the leader has just changed
+                if not await retry.pause():
                     raise
 
     async def _gone(self, written: Written) -> str:
@@ -489,21 +520,21 @@ class Finisher:
 
     async def _offset(self, leader: int, written: Written, when: int) -> int:
         request = messages.list_offsets({written.topic: [written.partition]}, when)
-        answer = await self._cluster.ask(leader, request)
-        ((_, ((_, code, _, offset),)),) = answer.topics
+        response = await self._cluster.ask(leader, request)
+        ((_, ((_, code, _, offset),)),) = response.topics
         if code in (Code.NOT_LEADER_OR_FOLLOWER, Code.LEADER_NOT_AVAILABLE):
             raise KafkaUnavailable(f"{self._name}: {written.topic}: {code_name(code)}")
         if code:
             raise RequestRefused(code, f"{self._name}: ListOffsets of {written.topic}")
-        found: int = offset
-        return found
+        listed_offset: int = offset
+        return listed_offset
 
     async def _check_right(self, log: LogId) -> None:
-        """Whether we may see the ids of this log: what brokers say of one that is not there."""
+        """Raise unless the principal may describe this log's ids, by probing an unused one."""
         await self._cluster.describe(Xid.prefix(log))
 
     async def _state_leaders(self) -> Sequence[tuple[int, int]]:
-        """Who leads each partition of transaction state; all of them have a leader."""
+        """Return the leader of each `__transaction_state` partition. Raises if one has none."""
         try:
             topic = await self._cluster.topic(TRANSACTION_STATE)
         except RequestRefused as error:
@@ -520,7 +551,7 @@ class Finisher:
 
 
 def is_used_again(transactional_id: str, log: LogId) -> bool:
-    """Whether it is one of this log's that several branches have, one after the other."""
+    """Return whether a transactional id belongs to this log's pool of reusable ids."""
     prefix = Xid.prefix(log)
     return transactional_id.startswith(prefix) and bool(
         _DIGITS.fullmatch(transactional_id.removeprefix(prefix))
@@ -528,37 +559,43 @@ def is_used_again(transactional_id: str, log: LogId) -> bool:
 
 
 def unknown_branch(transactional_id: str, log: LogId) -> Xid:
-    """A name for a branch that is open under an id of which the log has no note."""
+    """Return an Xid for a transaction that is open under a pooled id with no assignment."""
     digits = transactional_id.removeprefix(Xid.prefix(log))
     transaction = TransactionId(f"{id_floor(0)[:24]}{digits[:12]}")
     return Xid(log, MemberId("0" * 16), transaction, BranchId(digits))
 
 
-def _end_request(name: str, token: BranchToken, *, commit: bool) -> Request:
-    end = messages.end_and_go_on if token.transactional_id else messages.end_transaction
-    return end(name, token.producer_id, token.epoch, commit=commit)
+def _end_request(transactional_id: str, token: BranchToken, *, commit: bool) -> Request:
+    build_request = messages.end_and_go_on if token.transactional_id else messages.end_transaction
+    return build_request(transactional_id, token.producer_id, token.epoch, commit=commit)
 
 
-def _fate(described: Described | None, token: BranchToken) -> Fate:
+def _fate(description: Described | None, token: BranchToken) -> Fate:
     if token.transactional_id:
-        return read_state(described, token.producer, goes_on=True)
-    return read_state(described, token.producer)
+        return read_state(description, token.producer, goes_on=True)
+    return read_state(description, token.producer)
 
 
-def _against_commit(name: str, saved: Producer | None, end: _End) -> Ending:
-    kind, means = EndingKind.HEURISTIC_ROLLBACK, "it was aborted, though its commit stands"
-    found = end.described
-    if end.fate is Fate.UNKNOWN:
+def _against_commit(transactional_id: str, saved: Producer | None, outcome: _End) -> Ending:
+    """Return the heuristic outcome of a branch that should have committed but did not."""
+    kind, conclusion = (
+        EndingKind.HEURISTIC_ROLLBACK,
+        "it was aborted although the decision is to commit",
+    )
+    description = outcome.described
+    if outcome.fate is Fate.UNKNOWN:
         kind = EndingKind.HEURISTIC_HAZARD
-        means = "it is not known whether it was committed; "
-        if found is None:
-            means += "it ended longer ago than transactional.id.expiration.ms, or never was"
+        conclusion = "it is not known whether it was committed; "
+        if description is None:
+            conclusion += (
+                "it ended longer ago than transactional.id.expiration.ms, or never existed"
+            )
         elif saved is None:
-            means += "its producer was never recorded"
+            conclusion += "its producer was never recorded"
         else:
-            means += "somebody else began a producer with its id"
-    elif end.fate is Fate.FENCED:
-        means += ", by a rollback of ours"
-    elif found is not None and saved is not None and found.producer.epoch > saved.epoch:
-        means += f", by the broker, after its timeout of {found.timeout_ms} ms"
-    return Ending(kind, evidence(name, saved, found, end.code, means))
+            conclusion += "another client initialized a producer with its id"
+    elif outcome.fate is Fate.FENCED:
+        conclusion += ", by a Syncpoint rollback"
+    elif description is not None and saved is not None and description.producer.epoch > saved.epoch:
+        conclusion += f", by the broker, after its timeout of {description.timeout_ms} ms"
+    return Ending(kind, evidence(transactional_id, saved, description, outcome.code, conclusion))

@@ -1,11 +1,12 @@
-"""Messages described by their fields, as in Kafka's protocol guide, for all that is asked rarely.
+"""Build codecs from declarative message schemas, for requests outside the hot path.
 
-A structure is a dict of its fields in their order, a list of one kind is an array:
+As in Kafka's protocol guide, a struct is a dict of its fields in order. An array is a list of one
+type:
 
     {"error_code": INT16, "topics": [{"name": TEXT, "partitions": [INT32]}]}
 
-Structures that are read are tuples with these names. Flexible versions (KIP-482) write lengths
-otherwise and end each structure with tags; we send none, and pass over those that we get.
+Structs are decoded to named tuples. Flexible versions (KIP-482) use varint lengths and end each
+struct with tagged fields; none are sent, and those received are skipped.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from syncpoint.participants.kafka.wire import Form
 INT8, INT16, INT32, INT64 = map(struct.Struct, (">b", ">h", ">i", ">q"))
 BOOLEAN = struct.Struct(">?")
 TEXT = str
-"""Nullable wherever Kafka lets it be."""
+"""A string, nullable wherever the protocol allows."""
 
 Kind = Any
-"""One of the above, a dict of them, or a list of one."""
+"""One of the primitive types above, a dict of field types, or a list of one field type."""
 
 
 class _Way(NamedTuple):
@@ -35,51 +36,53 @@ class _Way(NamedTuple):
 def message(
     key: int,
     version: int,
-    asked: Mapping[str, Kind],
-    answered: Mapping[str, Kind],
+    request_fields: Mapping[str, Kind],
+    response_fields: Mapping[str, Kind],
     *,
     is_flexible: bool = True,
 ) -> Form:
-    """The request takes its fields by position, and a None where Kafka lets a field be null."""
-    write = _structure(asked, is_flexible).write
-    read = _structure(answered, is_flexible).read
+    """Build the codec of one API version. Its `write` takes fields by position, None for null."""
+    write = _structure(request_fields, is_flexible).write
+    read = _structure(response_fields, is_flexible).read
 
-    def read_whole(answer: bytes) -> Any:
-        stream = BytesIO(answer)
-        stream.seek(INT32.size)  # the number of the request
+    def read_whole(response: bytes) -> Any:
+        stream = BytesIO(response)
+        stream.seek(INT32.size)  # correlation id
         if is_flexible:
             skip_tags(stream)
         return read(stream)
 
-    is_throttled = next(iter(answered), "") == "throttle_time_ms"
-    throttle = INT32.size + is_flexible if is_throttled else None  # behind a byte: no tags
+    has_throttle_time = next(iter(response_fields), "") == "throttle_time_ms"
+    throttle = INT32.size + is_flexible if has_throttle_time else None  # 1 byte for the empty tags
     return Form(key, version, lambda *fields: write(fields), read_whole, is_flexible, throttle)
 
 
-def _way(kind: Kind, is_flexible: bool) -> _Way:
-    if isinstance(kind, struct.Struct):
-        return _Way(kind.pack, lambda stream: kind.unpack(stream.read(kind.size))[0])
-    if kind is TEXT:
+def _way(field_type: Kind, is_flexible: bool) -> _Way:
+    if isinstance(field_type, struct.Struct):
+        return _Way(
+            field_type.pack, lambda stream: field_type.unpack(stream.read(field_type.size))[0]
+        )
+    if field_type is TEXT:
         return _text(_length(INT16, is_flexible))
-    if isinstance(kind, list):
-        (each,) = kind
-        return _array(_way(each, is_flexible), _length(INT32, is_flexible))
-    return _structure(kind, is_flexible)
+    if isinstance(field_type, list):
+        (element,) = field_type
+        return _array(_way(element, is_flexible), _length(INT32, is_flexible))
+    return _structure(field_type, is_flexible)
 
 
 def _structure(fields: Mapping[str, Kind], is_flexible: bool) -> _Way:
-    ways = [_way(kind, is_flexible) for kind in fields.values()]
-    make = _class_of(fields)
+    codecs = [_way(field_type, is_flexible) for field_type in fields.values()]
+    tuple_class = _class_of(fields)
 
     def write(values: Sequence[Any]) -> bytes:
-        parts = [way.write(value) for way, value in zip(ways, values, strict=True)]
+        parts = [codec.write(value) for codec, value in zip(codecs, values, strict=True)]
         return b"".join(parts) + (b"\0" if is_flexible else b"")
 
     def read(stream: BytesIO) -> Any:
-        found = make(*[way.read(stream) for way in ways])
+        decoded = tuple_class(*[codec.read(stream) for codec in codecs])
         if is_flexible:
             skip_tags(stream)
-        return found
+        return decoded
 
     return _Way(write, read)
 
@@ -102,21 +105,21 @@ def _text(length: _Way) -> _Way:
     return _Way(write, read)
 
 
-def _array(each: _Way, length: _Way) -> _Way:
+def _array(element: _Way, length: _Way) -> _Way:
     def write(values: Sequence[Any] | None) -> bytes:
         if values is None:
             return length.write(-1)
-        return length.write(len(values)) + b"".join(map(each.write, values))
+        return length.write(len(values)) + b"".join(map(element.write, values))
 
     def read(stream: BytesIO) -> list[Any] | None:
         count = length.read(stream)
-        return None if count < 0 else [each.read(stream) for _ in range(count)]
+        return None if count < 0 else [element.read(stream) for _ in range(count)]
 
     return _Way(write, read)
 
 
 def _length(fixed: struct.Struct, is_flexible: bool) -> _Way:
-    """-1 is that of null; flexible versions write one more than the length."""
+    """Return the codec of a length prefix. Null is -1; flexible versions store length + 1."""
     if is_flexible:
         return _Way(lambda size: _write_varint(size + 1), lambda stream: read_varint(stream) - 1)
     return _way(fixed, is_flexible)
@@ -143,5 +146,5 @@ def read_varint(stream: BytesIO) -> int:
 
 def skip_tags(stream: BytesIO) -> None:
     for _ in range(read_varint(stream)):
-        read_varint(stream)  # which tag
+        read_varint(stream)  # tag number
         stream.seek(read_varint(stream), 1)

@@ -1,4 +1,4 @@
-"""Where a consumer group stands, once no open transaction can move it any more: KIP-447."""
+"""Fetch a consumer group's offsets once no open transaction can change them (KIP-447)."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from syncpoint.participants.kafka.messages import COORDINATOR_MOVES, Code, code_
 async def stable_offsets(
     cluster: Cluster, group: str, partitions: Sequence[TopicPartition]
 ) -> dict[TopicPartition, int]:
-    """The committed offset of each partition, 0 where the group has committed none.
+    """Return each partition's committed offset, or 0 if the group has none.
 
-    Raises `KafkaUnavailable` while a transaction is open that may move one: ask again soon.
+    Raises `KafkaUnavailable`, to be retried, while an open transaction may change an offset.
     """
     topics: dict[str, list[int]] = {}
     for topic, number in partitions:
         topics.setdefault(topic, []).append(number)
-    answer = await cluster.ask_group_coordinator(group, fetch_offsets(group, topics, stable=True))
-    _raise_for(answer.error_code, group)
-    found: dict[TopicPartition, int] = {}
-    for topic, numbers in answer.topics:
+    response = await cluster.ask_group_coordinator(group, fetch_offsets(group, topics, stable=True))
+    _raise_for(response.error_code, group)
+    offsets: dict[TopicPartition, int] = {}
+    for topic, numbers in response.topics:
         for number, offset, _, _, code in numbers:
             _raise_for(code, group)
-            found[TopicPartition(topic, number)] = max(offset, 0)
-    return found
+            offsets[TopicPartition(topic, number)] = max(offset, 0)
+    return offsets
 
 
 def _raise_for(code: int, group: str) -> None:

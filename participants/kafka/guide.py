@@ -1,6 +1,6 @@
-"""What Kafka's protocol guide says of the messages that are asked rarely, in the version we send.
+"""Schemas, from Kafka's protocol guide, of the messages outside the hot path.
 
-Every broker from 3.0 on understands them.
+Every broker from 3.0 on supports these versions.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from syncpoint.participants.kafka.forms import (
 _PLACES = [{"name": TEXT, "partition_indexes": [INT32]}]
 
 
-def _by_topic(**of_each_partition: Kind) -> Kind:
-    """Topics, and what is said of partitions of each."""
-    partition = {"partition_index": INT32, **of_each_partition}
+def _by_topic(**partition_fields: Kind) -> Kind:
+    """Return the schema of an array of topics whose partitions have the given fields."""
+    partition = {"partition_index": INT32, **partition_fields}
     return [{"name": TEXT, "partitions": [partition]}]
 
 
@@ -108,8 +108,10 @@ END_AND_GO_ON = message(
         "producer_epoch": INT16,
     },
 )
-"""EndTxn v5, which tells with which producer the id goes on. Only where `transaction.version` is 2
-or more: below that it may wedge an id (KIP-890)."""
+"""EndTxn v5, which returns the producer id and epoch for the next transaction.
+
+Use only if `transaction.version` is at least 2: below that it may wedge the id (KIP-890).
+"""
 DESCRIBE_TRANSACTIONS = message(
     65,
     0,

@@ -1,19 +1,19 @@
-"""Transactional ids that are used again, for one branch after the other.
+"""Pool of transactional ids that are reused for successive branches.
 
-Brokers remember each id for days, and each producer of it. From `transaction.version` 2 on every
-transaction of an id has an epoch of its own (KIP-890), so that a late request for a former one does
-nothing to the next. Five rules do the rest:
+Brokers remember each id, and each of its producers, for days. From `transaction.version` 2, every
+transaction of an id has its own epoch (KIP-890), so a late request for an earlier transaction
+cannot affect the next one. Five more rules make reuse safe:
 
-* Before anything is opened with an id, a note in the decision log says for which branch, and with
-  which producer. So recovery knows whose transaction an open id is.
-* No two branches are noted with one producer, even if nothing was opened for the first: a late end
-  of that one would end the other.
-* An id is given on only when its last branch has ended as was decided, or can never commit.
-* The process that replaces the note uses the id. Of two only one does, even if each takes the other
-  for dead.
-* InitProducerId is sent once, for an id that nobody else knows yet: a copy that came late would
-  abort what is open. A process that takes an id over raises its epoch by an empty abort instead,
-  which does nothing if the epoch has been raised meanwhile.
+* Before a transaction is opened, its branch and producer are stored in the decision log as the
+  id's assignment (a participant note). Recovery can thus map an open id to its branch.
+* No two branches are assigned the same producer, even if the first opened nothing: a late EndTxn
+  for one would finish the other.
+* An id is reassigned only once its last branch has finished as decided, or can never commit.
+* The process whose compare-and-set replaces the assignment owns the id. Only one succeeds, even
+  if two processes consider each other dead.
+* InitProducerId is sent once, before any other process knows the id, because a late duplicate
+  would abort the open transaction. A process that takes over an id bumps the epoch with an empty
+  abort instead, which has no effect if the epoch has changed in the meantime.
 """
 
 from __future__ import annotations
@@ -38,29 +38,29 @@ from syncpoint.participants.kafka.messages import Code, code_name
 from syncpoint.participants.kafka.patience import Patience
 
 VERSION_NEEDED = 2
-"""Of `transaction.version`."""
+"""Lowest `transaction.version` at which ids can be pooled."""
 
 EPOCH_MOST = 2**15 - 2
-"""At this epoch brokers change the producer id with the next end: nothing is opened at it."""
+"""At this epoch the next EndTxn changes the producer id, so no transaction is opened with it."""
 
 SPARE = 2
-"""So many ids may rest before one is used again that has just ended: its markers take a moment."""
+"""Number of idle ids above which one is reused without waiting for its markers to be written."""
 REST_SECONDS = 0.05
 
 KNOWN_SECONDS = 60.0
-"""After so long a rest it is asked whether brokers still know an id: some day they forget it."""
+"""Idle time after which an id is checked before reuse, since brokers eventually expire ids."""
 
 LOOK_SECONDS = 1.0
-"""For so long it is taken for known which members live, and what the cluster can do."""
+"""Seconds for which the live members and the cluster's feature levels are cached."""
 
 TAKEN_OVER_AT_MOST = 4
-"""So many ids of the dead are tried before a new one is made."""
+"""Number of abandoned ids to try before creating a new one."""
 
 _ENDED = ("Empty", "CompleteCommit", "CompleteAbort")
 
 
 class Use(msgspec.Struct, frozen=True, array_like=True):
-    """A note: for which branch an id is used, or was used last, and with which producer."""
+    """Decision log entry: the branch and producer that use a pooled id, or last used it."""
 
     transactional_id: str
     timeout_ms: int
@@ -76,12 +76,15 @@ class Use(msgspec.Struct, frozen=True, array_like=True):
     def branch(self) -> Xid:
         xid = Xid.parse(self.xid)
         if xid is None:
-            raise ProtocolError(f"{self.xid!r} in the decision log is no branch")
+            raise ProtocolError(f"{self.xid!r} in the decision log is not a branch id")
         return xid
 
 
 class Id:
-    """An id that this process has, with the producer of its next transaction."""
+    """A pooled id owned by this process, with the producer for its next transaction.
+
+    `key` and `stored_value` are its encoded assignment in the decision log.
+    """
 
     __slots__ = (
         "ended_at", "has_ended", "is_noted", "name", "note", "producer", "timeout_ms",
@@ -99,20 +102,22 @@ class Id:
         self.name = name
         self.note = note
         self.is_noted = True
-        """`note` is what stands in the log; else that has to be read first."""
+        """True if `stored_value` matches the log. Otherwise it must be read again first."""
         self.transactional_id = transactional_id
         self.timeout_ms = timeout_ms
         self.producer = producer
         self.has_ended = False
-        """The broker has told the next producer."""
+        """True once the broker has returned the next producer."""
         self.ended_at = asyncio.get_running_loop().time()
-        """When its last transaction ended, or when it was made or taken over."""
+        """When its last transaction finished, or when it was created or taken over."""
         self.transaction: GlobalTransaction | None = None
-        """That of a last resource: its answer must stand in the log before the id is given on."""
+        """For a last resource, its transaction, whose outcome must be logged before the id is
+        reused.
+        """
 
 
 class Ids:
-    """Those of one participant in one process, on one event loop."""
+    """The pooled ids of one participant in one process, used on one event loop."""
 
     def __init__(self, participant: str, cluster: Cluster, binding: Binding) -> None:
         self._cluster = cluster
@@ -127,132 +132,143 @@ class Ids:
         self._idle: defaultdict[int, deque[Id]] = defaultdict(deque)
         self._used: dict[BranchId, Id] = {}
         self._ours: set[str] = set()
-        """The names of notes that are in use or idle here."""
+        """Assignment keys of the ids that are in use or idle in this process."""
 
     # For branches of this process.
 
     async def take(
         self, xid: Xid, timeout_ms: int, seconds: float, transaction: GlobalTransaction | None
     ) -> Id | None:
-        """An id for this branch alone; None where ids cannot be used again.
+        """Acquire an id for exclusive use by a branch, or return None if pooling is unavailable.
 
-        `transaction` is given for a last resource. Raises `KafkaUnavailable`, `LogUnavailable` and
-        what `Cluster.init_producer_id` raises; nothing is open then.
+        Pass `transaction` for a last resource. Raises `KafkaUnavailable`, `LogUnavailable` or any
+        error of `KafkaCluster.init_producer_id`, in which case nothing is open.
         """
         if self._notes is None or not await self._can_be_used_again():
             return None
         while True:
-            found = self._rested(timeout_ms) or await self._taken_over(self._notes, timeout_ms)
-            found = found or await self._made(timeout_ms, seconds)
-            if await self._noted(self._notes, found, xid):
-                found.transaction = transaction
-                self._used[xid.branch] = found
-                return found
-            self._ours.discard(found.name)  # another process has it, which took this one for dead
+            pooled = self._rested(timeout_ms) or await self._taken_over(self._notes, timeout_ms)
+            pooled = pooled or await self._made(timeout_ms, seconds)
+            if await self._noted(self._notes, pooled, xid):
+                pooled.transaction = transaction
+                self._used[xid.branch] = pooled
+                return pooled
+            self._ours.discard(pooled.name)  # taken over by a process that considered this one dead
 
-    def goes_on(self, transactional_id: str, ended: Producer, following: Producer) -> None:
-        """The broker has ended the transaction of `ended`, and told which producer follows."""
-        for found in self._used.values():
-            if found.transactional_id == transactional_id and found.producer == ended:
-                found.producer, found.has_ended = following, True
+    def goes_on(self, transactional_id: str, ended: Producer, next_producer: Producer) -> None:
+        """Record the producer that the broker returned on finishing the transaction of `ended`."""
+        for pooled in self._used.values():
+            if pooled.transactional_id == transactional_id and pooled.producer == ended:
+                pooled.producer, pooled.has_ended = next_producer, True
 
     def release(self, branch: BranchId, *, is_unused: bool = False) -> None:
-        """The branch has ended as was decided, or nothing was ever opened for it."""
-        found = self._used.pop(branch, None)
-        if found is None:
+        """Release the id of a branch that finished as decided or never opened a transaction."""
+        pooled = self._used.pop(branch, None)
+        if pooled is None:
             return
-        if found.has_ended or is_unused:
-            found.ended_at, found.has_ended = self._loop.time(), False
-            self._rest(found)
+        if pooled.has_ended or is_unused:
+            pooled.ended_at, pooled.has_ended = self._loop.time(), False
+            self._rest(pooled)
         else:
-            self._ours.discard(found.name)  # the next one to take it looks how it goes on
+            self._ours.discard(pooled.name)  # the next owner asks the broker for its producer
 
     @property
     def held(self) -> KeysView[BranchId]:
-        """The branches of this process that have an id."""
+        """The branches of this process that hold an id."""
         return self._used.keys()
 
     # For branches of any process.
 
     async def uses(self, transactional_ids: Collection[str]) -> list[Use]:
-        """For which branches these ids are used now, or were used last."""
+        """Return the current or last assignments of these ids."""
         if not transactional_ids:
             return []
-        return [each for each in await self._read() if each.transactional_id in transactional_ids]
+        return [
+            assignment
+            for assignment in await self._read()
+            if assignment.transactional_id in transactional_ids
+        ]
 
     async def use_of(self, xid: Xid) -> Use | None:
-        """The id that was used for a branch, unless it has been given on since."""
+        """Return a branch's assignment, or None if its id has been reassigned."""
         name = str(xid)
-        return next((each for each in await self._read() if each.xid == name), None)
+        return next(
+            (assignment for assignment in await self._read() if assignment.xid == name), None
+        )
 
     async def is_given_on(self, transactional_id: str, producer: Producer) -> bool:
-        """Whether a later branch has the id than the one which that producer wrote."""
-        uses = await self.uses([transactional_id])
-        return any(each.producer != producer for each in uses)
+        """Return whether the id is now assigned to a later branch than that of `producer`."""
+        assignments = await self.uses([transactional_id])
+        return any(assignment.producer != producer for assignment in assignments)
 
-    # Inside.
+    # Internals.
 
     async def _read(self) -> Iterable[Use]:
         notes = {} if self._notes is None else await self._notes.read()
         return [_decoded(note) for _, note in self._of_ours(notes)]
 
     def _of_ours(self, notes: Mapping[str, str]) -> list[tuple[str, str]]:
-        return [each for each in notes.items() if each[0].rpartition("/")[0] == self._participant]
+        return [
+            entry for entry in notes.items() if entry[0].rpartition("/")[0] == self._participant
+        ]
 
     async def _can_be_used_again(self) -> bool:
-        """Not before `transaction.version` 2, nor while a member lives that cannot read notes."""
+        """Return whether ids can be pooled.
+
+        That needs `transaction.version` 2, and every live member must be able to read assignments.
+        """
         if self._loop.time() >= self._look_at:
             async with self._looking:
                 if self._loop.time() >= self._look_at:
                     assert self._notes is not None
                     levels = await self._cluster.features()
-                    can = levels.get(TRANSACTION_VERSION, 0) >= VERSION_NEEDED
-                    self._living = await self._notes.living() if can else None
+                    is_supported = levels.get(TRANSACTION_VERSION, 0) >= VERSION_NEEDED
+                    self._living = await self._notes.living() if is_supported else None
                     self._look_at = self._loop.time() + LOOK_SECONDS
         return self._living is not None
 
     def _rested(self, timeout_ms: int) -> Id | None:
-        """The one that has rested for longest."""
+        """Remove and return the id that has been idle longest, if it is ready for reuse."""
         idle = self._idle[timeout_ms]
         for _ in range(len(idle)):
-            found = idle.popleft()
-            if found.transaction is not None and not found.transaction.has_ended:
-                idle.append(found)
+            pooled = idle.popleft()
+            if pooled.transaction is not None and not pooled.transaction.has_ended:
+                idle.append(pooled)
                 continue
-            if len(idle) >= SPARE or self._loop.time() - found.ended_at >= REST_SECONDS:
-                return found
-            idle.appendleft(found)
+            if len(idle) >= SPARE or self._loop.time() - pooled.ended_at >= REST_SECONDS:
+                return pooled
+            idle.appendleft(pooled)
             break
         return None
 
-    def _rest(self, found: Id) -> None:
-        self._idle[found.timeout_ms].append(found)
+    def _rest(self, pooled: Id) -> None:
+        self._idle[pooled.timeout_ms].append(pooled)
 
-    async def _noted(self, notes: Notes, found: Id, xid: Xid) -> bool:
-        """Note for whom the id is from now on; False if somebody else has noted something."""
+    async def _noted(self, notes: Notes, pooled: Id, xid: Xid) -> bool:
+        """Store the id's assignment to `xid`. Returns False if another process changed it first."""
         try:
-            if not found.is_noted:
-                found.note = (await notes.read()).get(found.name)
-            found.is_noted = False
-            if self._loop.time() - found.ended_at > KNOWN_SECONDS:
-                await self._see_if_known(found)
-            is_used_up = found.producer.epoch >= EPOCH_MOST or (
-                found.note is not None and _decoded(found.note).producer == found.producer
+            if not pooled.is_noted:
+                pooled.note = (await notes.read()).get(pooled.name)
+            pooled.is_noted = False
+            if self._loop.time() - pooled.ended_at > KNOWN_SECONDS:
+                await self._see_if_known(pooled)
+            needs_new_epoch = pooled.producer.epoch >= EPOCH_MOST or (
+                pooled.note is not None and _decoded(pooled.note).producer == pooled.producer
             )
-            if is_used_up and not await self._renewed(notes, found):
+            if needs_new_epoch and not await self._renewed(notes, pooled):
                 return False
-            note = _encoded(found, xid)
+            note = _encoded(pooled, xid)
             failpoint.reach("note:before", self)
-            stands = await notes.exchange(found.name, note, found.note)
+            stored = await notes.exchange(pooled.name, note, pooled.note)
             failpoint.reach("note:after", self)
         except BaseException:
-            self._rest(found)
+            self._rest(pooled)
             raise
-        found.note, found.is_noted = note, True
-        return stands == note
+        pooled.note, pooled.is_noted = note, True
+        return stored == note
 
     async def _made(self, timeout_ms: int, seconds: float) -> Id:
-        """A new one. If the answer is lost nobody ever uses it."""
+        """Create a new id. If the response is lost, the id is never used."""
         digits = secrets.token_hex(8)
         transactional_id = f"{Xid.prefix(self._log)}{digits}"
         producer = await self._cluster.init_producer_id(transactional_id, timeout_ms, seconds)
@@ -260,35 +276,37 @@ class Ids:
         self._ours.add(name)
         return Id(name, None, transactional_id, timeout_ms, producer)
 
-    async def _see_if_known(self, found: Id) -> None:
-        """Make it a new one in the same place if the brokers have forgotten it."""
-        if await self._cluster.describe(found.transactional_id) is None:
-            made = await self._made(found.timeout_ms, self._cluster.request_timeout)
-            self._ours.discard(made.name)
-            found.transactional_id, found.producer = made.transactional_id, made.producer
-        found.ended_at = self._loop.time()
+    async def _see_if_known(self, pooled: Id) -> None:
+        """Replace an id that the brokers have expired with a new one under the same key."""
+        if await self._cluster.describe(pooled.transactional_id) is None:
+            created = await self._made(pooled.timeout_ms, self._cluster.request_timeout)
+            self._ours.discard(created.name)
+            pooled.transactional_id, pooled.producer = created.transactional_id, created.producer
+        pooled.ended_at = self._loop.time()
 
     async def _taken_over(self, notes: Notes, timeout_ms: int) -> Id | None:
-        """One that a dead process has left, or whose last branch was ended elsewhere."""
-        found = [(*each, _decoded(each[1])) for each in self._of_ours(await notes.read())]
-        others = {use.branch.member for *_, use in found} - {self._member}
+        """Take over an id left by a dead process, or whose last branch was finished elsewhere."""
+        candidates = [(*entry, _decoded(entry[1])) for entry in self._of_ours(await notes.read())]
+        others = {assignment.branch.member for *_, assignment in candidates} - {self._member}
         if not others <= set(self._living or ()):
-            self._living = await notes.living()  # some may have joined since it was asked last
-        living = self._living
-        if living is None:
+            self._living = await notes.living()  # members may have joined since the last check
+        live_members = self._living
+        if live_members is None:
             return None
-        random.shuffle(found)
-        tries = 0
-        for name, note, use in found:
-            is_ours = use.branch.member == self._member
-            if use.timeout_ms != timeout_ms or (use.branch.member in living and not is_ours):
+        random.shuffle(candidates)
+        attempts = 0
+        for name, note, assignment in candidates:
+            is_ours = assignment.branch.member == self._member
+            if assignment.timeout_ms != timeout_ms or (
+                assignment.branch.member in live_members and not is_ours
+            ):
                 continue
-            if name in self._ours or tries == TAKEN_OVER_AT_MOST:
+            if name in self._ours or attempts == TAKEN_OVER_AT_MOST:
                 continue
-            tries += 1
+            attempts += 1
             self._ours.add(name)
             try:
-                taken = await self._take_over(notes, name, note, use)
+                taken = await self._take_over(notes, name, note, assignment)
             except BaseException:
                 self._ours.discard(name)
                 raise
@@ -297,60 +315,65 @@ class Ids:
             self._ours.discard(name)
         return None
 
-    async def _take_over(self, notes: Notes, name: str, note: str, use: Use) -> Id | None:
-        is_ours = use.branch.member == self._member
-        if not await notes.has_ended(use.branch, abort=not is_ours):
+    async def _take_over(self, notes: Notes, name: str, note: str, assignment: Use) -> Id | None:
+        is_ours = assignment.branch.member == self._member
+        if not await notes.has_ended(assignment.branch, abort=not is_ours):
             return None
-        described = await self._cluster.describe(use.transactional_id)
-        if described is None:  # the brokers have forgotten it: see the rule for InitProducerId
-            made = await self._made(use.timeout_ms, self._cluster.request_timeout)
-            self._ours.discard(made.name)
-            made.name, made.note = name, note
-            return made
-        if described.state not in _ENDED:
-            return None  # the sweep ends it
-        taken = Id(name, note, use.transactional_id, use.timeout_ms, described.producer)
+        description = await self._cluster.describe(assignment.transactional_id)
+        if description is None:  # expired; InitProducerId may only be sent for a new id
+            created = await self._made(assignment.timeout_ms, self._cluster.request_timeout)
+            self._ours.discard(created.name)
+            created.name, created.note = name, note
+            return created
+        if description.state not in _ENDED:
+            return None  # left for the recovery sweep
+        taken = Id(
+            name, note, assignment.transactional_id, assignment.timeout_ms, description.producer
+        )
         return taken if await self._renewed(notes, taken) else None
 
-    async def _renewed(self, notes: Notes, found: Id) -> bool:
-        """Raise the epoch of an id whose last branch has ended; False if somebody else has it.
+    async def _renewed(self, notes: Notes, pooled: Id) -> bool:
+        """Bump the epoch of an id whose last branch finished. Returns False if ownership is lost.
 
-        The note is changed first: a late question for that branch then finds its id given on.
+        The assignment is changed first, so that a late query for that branch finds the id
+        reassigned.
         """
-        assert found.note is not None, "nobody has used it"
-        last = msgspec.structs.replace(_decoded(found.note).branch, member=self._member)
-        claim = _encoded(found, last)
-        if await notes.exchange(found.name, claim, found.note) != claim:
+        assert pooled.note is not None, "the id has never been assigned"
+        last = msgspec.structs.replace(_decoded(pooled.note).branch, member=self._member)
+        claim = _encoded(pooled, last)
+        if await notes.exchange(pooled.name, claim, pooled.note) != claim:
             return False
-        found.note = claim
-        found.producer = await self._raised(found.transactional_id, found.producer)
+        pooled.note = claim
+        pooled.producer = await self._raised(pooled.transactional_id, pooled.producer)
         return True
 
     async def _raised(self, transactional_id: str, producer: Producer) -> Producer:
-        """The producer that follows when nothing late of this one can do anything any more."""
-        who = transactional_id, producer.producer_id, producer.epoch
-        patience = Patience(self._cluster.request_timeout)
+        """Fence `producer` with an empty abort, and return the next producer."""
+        producer_fields = transactional_id, producer.producer_id, producer.epoch
+        retry = Patience(self._cluster.request_timeout)
         while True:
-            request = messages.end_and_go_on(*who, commit=False)
-            answer = await self._cluster.ask_coordinator(transactional_id, request, patience.left)
-            described = await self._cluster.describe(transactional_id)
-            if answer.error_code == Code.NONE and _is_settled(described, producer):
-                assert described is not None
-                return described.producer
-            if not await patience.pause():
-                told = code_name(answer.error_code)
-                raise KafkaUnavailable(f"{transactional_id} cannot be taken over: {told}")
+            request = messages.end_and_go_on(*producer_fields, commit=False)
+            response = await self._cluster.ask_coordinator(transactional_id, request, retry.left)
+            description = await self._cluster.describe(transactional_id)
+            if response.error_code == Code.NONE and _is_settled(description, producer):
+                assert description is not None
+                return description.producer
+            if not await retry.pause():
+                error_name = code_name(response.error_code)
+                raise KafkaUnavailable(f"{transactional_id} cannot be taken over: {error_name}")
 
 
-def _is_settled(described: Described | None, before: Producer) -> bool:
-    """It has ended, and goes on with another producer."""
-    return described is not None and described.state in _ENDED and described.producer != before
+def _is_settled(description: Described | None, before: Producer) -> bool:
+    """Return whether the transaction has finished and the id has a new producer."""
+    return (
+        description is not None and description.state in _ENDED and description.producer != before
+    )
 
 
-def _encoded(used: Id, xid: Xid) -> str:
-    producer = used.producer.producer_id, used.producer.epoch
-    use = Use(used.transactional_id, used.timeout_ms, *producer, str(xid))
-    return msgspec.json.encode(use).decode()
+def _encoded(pooled: Id, xid: Xid) -> str:
+    producer = pooled.producer.producer_id, pooled.producer.epoch
+    assignment = Use(pooled.transactional_id, pooled.timeout_ms, *producer, str(xid))
+    return msgspec.json.encode(assignment).decode()
 
 
 def _decoded(note: str) -> Use:
@@ -358,5 +381,5 @@ def _decoded(note: str) -> Use:
         return msgspec.json.decode(note, type=Use)
     except msgspec.DecodeError as error:
         raise ProtocolError(
-            f"{note!r} in the decision log is no note of Kafka's: {error}"
+            f"{note!r} in the decision log is not a transactional id assignment: {error}"
         ) from error

@@ -1,8 +1,8 @@
-"""The jars of Apache Kafka, from Maven Central into the user's cache, once and whole.
+"""Download the Apache Kafka jars from Maven Central into the user's cache, once and atomically.
 
-`jars.txt` beside this file lists them in the order of the class path, each with its SHA-256: what
-`org.apache.kafka:kafka_2.13` needs at run time, and `log4j-slf4j-impl`, without which a broker says
-nothing, not even why it died. For demonstrations and tests: a service needs none of this.
+`jars.txt` lists them in class path order, each with its SHA-256: the runtime dependencies of
+`org.apache.kafka:kafka_2.13`, and `log4j-slf4j-impl`, without which a broker logs nothing, not even
+fatal errors. Only demos and tests need this.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ MIRROR_VARIABLE = "SYNCPOINT_MAVEN_REPOSITORY"
 _LIST = Path(__file__).with_name("jars.txt")
 _DOWNLOADS_AT_ONCE = 4
 _DOWNLOAD_SECONDS_MAX = 60
-_OTHER_WAY = f"set {FOLDER_VARIABLE} to the folder `libs` of an unpacked Apache Kafka {VERSION}"
+_OTHER_WAY = f"set {FOLDER_VARIABLE} to the `libs` directory of an unpacked Apache Kafka {VERSION}"
 
 
 class Jar(msgspec.Struct, frozen=True):
-    """One file of the list; `checksum` is its SHA-256 in hexadecimal."""
+    """One entry of `jars.txt`. `checksum` is the SHA-256 in hexadecimal."""
 
     group: str
     name: str
@@ -48,28 +48,29 @@ class Jar(msgspec.Struct, frozen=True):
 
 
 def wanted() -> tuple[Jar, ...]:
-    """The list, in its order."""
-    found = []
+    """Return the entries of `jars.txt`, in order."""
+    jars = []
     for line in _LIST.read_text("utf-8").splitlines():
         checksum, coordinates = line.split()
         group, name, version = coordinates.split(":")
-        found.append(Jar(group, name, version, checksum))
-    return tuple(found)
+        jars.append(Jar(group, name, version, checksum))
+    return tuple(jars)
 
 
 def class_path() -> str:
-    """Kafka's jars for `java -cp`, always in the same order; downloaded when they are not there.
+    """Return the value for `java -cp`, in a stable order, downloading the jars if necessary.
 
-    Raises `ConfigurationError` with the way out when they cannot be had.
+    Raises `ConfigurationError`, with the fix, if they cannot be obtained.
     """
-    if named := os.environ.get(FOLDER_VARIABLE):
-        found = sorted(Path(named).glob("*.jar"))
-        if not any(path.name.startswith("kafka_2.") for path in found):
+    if configured := os.environ.get(FOLDER_VARIABLE):
+        paths = sorted(Path(configured).glob("*.jar"))
+        if not any(path.name.startswith("kafka_2.") for path in paths):
             raise ConfigurationError(
-                f"{FOLDER_VARIABLE} is {named!r}, where no jar kafka_2.*.jar is: "
-                f"name the folder `libs` of an unpacked Apache Kafka {VERSION}"
+                f"{FOLDER_VARIABLE} is {configured!r}, which contains no kafka_2.*.jar: "
+                "set it to the "
+                f"`libs` directory of an unpacked Apache Kafka {VERSION}"
             )
-        return os.pathsep.join(map(str, found))
+        return os.pathsep.join(map(str, paths))
     cache = cache_folder()
     target = cache / f"kafka-{VERSION}"
     with one_at_a_time(cache / f"{target.name}.lock"):
@@ -79,23 +80,23 @@ def class_path() -> str:
 
 
 def _fill(target: Path, jars: Sequence[Jar]) -> None:
-    """Download all beside the target, check them, and let them appear there all at once."""
+    """Download and verify all jars in a staging directory, then rename it to `target`."""
     tell_progress(
         f"downloading Apache Kafka {VERSION} from Maven Central, 43 MB in {len(jars)} jars, once"
     )
-    fresh = Path(tempfile.mkdtemp(dir=target.parent))
+    staging = Path(tempfile.mkdtemp(dir=target.parent))
     try:
         with ThreadPoolExecutor(_DOWNLOADS_AT_ONCE) as workers:
-            list(workers.map(lambda jar: _download(jar, fresh), jars))
-        shutil.rmtree(fresh / "maven")
-        fresh.chmod(0o755)
-        fresh.rename(target)
+            list(workers.map(lambda jar: _download(jar, staging), jars))
+        shutil.rmtree(staging / "maven")
+        staging.chmod(0o755)
+        staging.rename(target)
     except BaseException:
-        shutil.rmtree(fresh, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
         raise
 
 
-def _download(jar: Jar, folder: Path) -> None:
+def _download(jar: Jar, directory: Path) -> None:
     try:
         from jgo.maven import MavenContext, PythonResolver
     except ImportError as error:
@@ -106,7 +107,7 @@ def _download(jar: Jar, folder: Path) -> None:
     mirror = os.environ.get(MIRROR_VARIABLE)
     maven = MavenContext(
         resolver=PythonResolver(),
-        repo_cache=folder / "maven",
+        repo_cache=directory / "maven",
         remote_repos={"mirror": mirror} if mirror else None,
         timeout=_DOWNLOAD_SECONDS_MAX,
     )
@@ -118,10 +119,11 @@ def _download(jar: Jar, folder: Path) -> None:
             f"{jar} cannot be downloaded from {mirror or 'Maven Central'}: {one_line(error)}: "
             f"let this machine reach it once, name a mirror in {MIRROR_VARIABLE}, or {_OTHER_WAY}"
         ) from error
-    found = hashlib.sha256(content).hexdigest()
-    if found != jar.checksum:
+    checksum = hashlib.sha256(content).hexdigest()
+    if checksum != jar.checksum:
         raise ConfigurationError(
-            f"{jar} came with the SHA-256 {found} instead of {jar.checksum}, so it is another "
-            f"file, perhaps cut short on the way: try again, or {_OTHER_WAY}"
+            f"{jar} has SHA-256 {checksum} instead of {jar.checksum}; the download may be "
+            "truncated: "
+            f"try again, or {_OTHER_WAY}"
         )
-    (folder / jar.file_name).write_bytes(content)
+    (directory / jar.file_name).write_bytes(content)

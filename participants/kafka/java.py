@@ -1,9 +1,8 @@
-"""What every program of Kafka's begins with: Java, its flags, the jars.
+"""Build the Java command line for Kafka: the JVM, its flags and the class path.
 
-Java is the machine's own, or else comes from conda-forge. Half of a broker's start, or more, is the
-loading of classes. So once for each Java and set of jars a broker is started and stopped to
-write an archive of the classes that it needs, beside the jars in the user's cache. It helps and is
-not needed: where it cannot be made, starts take longer.
+The JVM is the system's, or is installed from conda-forge. Class loading takes at least half of a
+broker's startup time. For each JVM and set of jars, a broker is therefore run once to write a class
+archive into the user's cache. The archive is optional: without it, startup is slower.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ _FLAGS = (
     "-Dlog4j2.level=WARN",
 )  # fmt: skip
 
-# From this release on an archive needs no other below it, which not every Java has.
+# From this release on, an archive does not need the base CDS archive, which some JVMs lack.
 _AHEAD_OF_TIME = 25
 
 Command = tuple[str, ...]
 RunOnce = Callable[[Command, str], None]
-"""Takes a command and an option of Java's for the broker; starts and stops a broker with them."""
+"""Callback that starts and stops a broker with the given command and extra JVM option."""
 
 
 class Java(msgspec.Struct, frozen=True):
-    """A program `java`, its release such as 17, and all that it says of its version."""
+    """A `java` executable, its feature release (such as 17) and its `-version` output."""
 
     program: str
     release: int
@@ -50,19 +49,19 @@ class Java(msgspec.Struct, frozen=True):
 
 
 def java_command(run_once: RunOnce) -> Command:
-    """Java, its flags and the class path; only the program and its arguments are to follow.
+    """Return the `java` command up to, but not including, the main class.
 
-    The first time this downloads and takes a while, and calls `run_once`. Raises
-    `ConfigurationError` with the way out when there is no Java or no Kafka.
+    The first call downloads the jars and calls `run_once`, which is slow. Raises
+    `ConfigurationError`, with the fix, if Java or Kafka cannot be obtained.
     """
     java = find_java()
     command = (java.program, *_FLAGS, "-cp", jars.class_path())
-    known = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
+    digest = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
     record, use = "ArchiveClassesAtExit", "SharedArchiveFile"
     if java.release >= _AHEAD_OF_TIME:
         record, use = "AOTCacheOutput", "AOTCache"
     with suppress(ConfigurationError, OSError):
-        archive = cache_folder() / f"kafka-classes-{known[:16]}"
+        archive = cache_folder() / f"kafka-classes-{digest[:16]}"
         with one_at_a_time(archive.with_suffix(".lock")):
             if not archive.exists():
                 _record(archive, lambda file: run_once(command, f"-XX:{record}={file}"))
@@ -72,55 +71,55 @@ def java_command(run_once: RunOnce) -> Command:
 
 
 def _record(archive: Path, write: Callable[[Path], None]) -> None:
-    """An empty file says that it cannot be made here, so that nobody tries again."""
+    """Create the class archive. On failure, leave an empty file so that it is not retried."""
     tell_progress("preparing Apache Kafka for quick starts, once")
-    fresh = archive.with_suffix(".new")
+    staging = archive.with_suffix(".new")
     try:
-        write(fresh)
+        write(staging)
     except ConfigurationError:
-        fresh.unlink(missing_ok=True)
-    fresh.touch()
-    fresh.rename(archive)
+        staging.unlink(missing_ok=True)
+    staging.touch()
+    staging.rename(archive)
 
 
 def find_java() -> Java:
-    """The first that is new enough: of JAVA_HOME, of the PATH, and else one from conda-forge.
+    """Return the first recent enough JVM from JAVA_HOME, PATH or conda-forge.
 
-    That is installed the first time, which downloads some 180 MB. Raises `ConfigurationError` with
-    what was found and the ways out.
+    The first use of conda-forge downloads about 180 MB. Raises `ConfigurationError` that lists the
+    unsuitable JVMs and the fix.
     """
-    wrong: list[str] = []
-    for where, program in _candidates():
+    problems: list[str] = []
+    for source, program in _candidates():
         version = _version_of(program)
         release = _release(version)
         if release is not None and release >= OLDEST:
             return Java(program, release, version)
-        said = f"is Java {release}" if release else f"does not run: {version or 'it says nothing'}"
-        wrong.append(f"{program} of {where} {said}")
+        problem = f"is Java {release}" if release else f"does not run: {version or 'no output'}"
+        problems.append(f"{program} of {source} {problem}")
     try:
         program = str(conda.installed("openjdk", str(NEWEST), cache_folder()) / "bin" / "java")
     except ConfigurationError as error:
-        found = "; ".join(wrong) or "there is none"
+        summary = "; ".join(problems) or "there is none"
         raise ConfigurationError(
-            f"Apache Kafka needs Java {OLDEST} or newer, and {found}: install one and let "
+            f"Apache Kafka needs Java {OLDEST} or newer, and {summary}: install one and let "
             f"JAVA_HOME or PATH name it, since {error}"
         ) from error
     return Java(program, NEWEST, _version_of(program))
 
 
 def _candidates() -> list[tuple[str, str]]:
-    """Who names a program, and the program."""
-    named: list[tuple[str, str]] = []
+    """Return (environment variable, executable) for each JVM that the environment names."""
+    candidates: list[tuple[str, str]] = []
     if home := os.environ.get("JAVA_HOME"):
-        named.append(("JAVA_HOME", str(Path(home) / "bin" / "java")))
+        candidates.append(("JAVA_HOME", str(Path(home) / "bin" / "java")))
     if on_path := shutil.which("java"):
-        named.append(("PATH", on_path))
-    return named
+        candidates.append(("PATH", on_path))
+    return candidates
 
 
 @cache
 def _version_of(program: str) -> str:
-    """What it says of its version, or why it says nothing."""
+    """Return the output of `java -version`, or the error from running it."""
     try:
         finished = subprocess.run(
             [program, "-version"],
@@ -135,6 +134,6 @@ def _version_of(program: str) -> str:
 
 
 def _release(version: str) -> int | None:
-    """17 for `openjdk version "17.0.15"`, 8 for `java version "1.8.0"`."""
-    said = re.search(r'version "(?:1\.)?(\d+)', version)
-    return int(said.group(1)) if said else None
+    """Parse the release: 17 for `openjdk version "17.0.15"`, 8 for `java version "1.8.0"`."""
+    matched = re.search(r'version "(?:1\.)?(\d+)', version)
+    return int(matched.group(1)) if matched else None

@@ -1,7 +1,7 @@
-"""What waits for a partition: its batches in order, and who waits for their answers.
+"""Per-partition queues of batches, with the futures that wait for their acknowledgment.
 
-A branch numbers the batches of each partition by the records before them (KIP-98), so that a batch
-which is sent again is never written twice. One at a time is on its way.
+Each batch has a sequence number, the count of the branch's earlier records in that partition
+(KIP-98), so a resent batch is never written twice. One batch per partition is in flight at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ UNKNOWN_OFFSET = -1
 
 
 class Parcel:
-    """A batch on its way; `whole` tells that one future stands for all of its records."""
+    """A batch awaiting acknowledgment. If `whole`, one future covers all its records."""
 
     __slots__ = ("batch", "bytes", "settled", "waiters", "whole")
 
@@ -32,19 +32,32 @@ class Parcel:
         self.waiters: list[tuple[asyncio.Future[RecordMetadata], int]] = []
 
     def wait(self, created_ms: int = -1) -> asyncio.Future[RecordMetadata]:
-        """Settled with the answer for the record that was appended last, or for the batch."""
+        """Return a future for the metadata of the last appended record, or of the whole batch."""
         future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
         self.waiters.append((future, created_ms))
         return future
 
-    def written(self, where: TopicPartition, first: int, broker_ms: int, log_start: int) -> None:
+    def written(
+        self, topic_partition: TopicPartition, base_offset: int, broker_ms: int, log_start: int
+    ) -> None:
         for index, (future, created_ms) in enumerate(self.waiters):
             if not future.done():
-                offset = first if first == UNKNOWN_OFFSET or self.whole else first + index
-                own_time = broker_ms == -1
-                stamp = created_ms if own_time else broker_ms
+                offset = (
+                    base_offset
+                    if base_offset == UNKNOWN_OFFSET or self.whole
+                    else base_offset + index
+                )
+                is_create_time = broker_ms == -1
+                timestamp = created_ms if is_create_time else broker_ms
                 future.set_result(
-                    RecordMetadata(*where, where, offset, stamp, 0 if own_time else 1, log_start)
+                    RecordMetadata(
+                        *topic_partition,
+                        topic_partition,
+                        offset,
+                        timestamp,
+                        0 if is_create_time else 1,
+                        log_start,
+                    )
                 )
         self._settle()
 
@@ -52,7 +65,7 @@ class Parcel:
         for future, _ in self.waiters:
             if not future.done():
                 future.set_exception(TransactionAborted(str(failure), retryable=failure.retryable))
-                future.exception()  # the vote tells it: nobody has to look at every future
+                future.exception()  # mark it as retrieved: the vote reports the failure
         self._settle()
 
     def _settle(self) -> None:
@@ -61,13 +74,13 @@ class Parcel:
 
 
 class Lane:
-    """One partition of one branch."""
+    """The pending batches of one branch for one partition."""
 
     def __init__(self, topic: str, partition: int) -> None:
         self.where = TopicPartition(topic, partition)
         self.parcels: deque[Parcel] = deque()
         self.is_added = False
-        """The partition is part of the transaction at the broker."""
+        """True once AddPartitionsToTxn has succeeded for the partition."""
         self._sequence = 0
         self._first = self._last = UNKNOWN_OFFSET
 
@@ -75,7 +88,7 @@ class Lane:
         return f"{self.where.topic}[{self.where.partition}]"
 
     def append(self, record: Record, options: Options) -> asyncio.Future[RecordMetadata]:
-        """Put the record into the open batch, or into a new one."""
+        """Append a record to the open batch, or to a new one."""
         last = self.parcels[-1] if self.parcels else None
         appended = None
         if last is not None and not last.whole:
@@ -87,30 +100,30 @@ class Lane:
         return last.wait(appended.timestamp)
 
     def append_batch(self, batch: Batch) -> asyncio.Future[RecordMetadata]:
-        parcel = Parcel(batch, whole=True)
-        self.parcels.append(parcel)
-        return parcel.wait()
+        pending = Parcel(batch, whole=True)
+        self.parcels.append(pending)
+        return pending.wait()
 
     def next_bytes(self, producer_id: int, epoch: int) -> bytes:
-        """The first batch as it goes over the wire, the same ones however often it goes."""
-        parcel = self.parcels[0]
-        if parcel.bytes is None:
-            parcel.bytes = parcel.batch.build(producer_id, epoch, self._sequence)
-        return parcel.bytes
+        """Return the encoded first batch. The bytes are cached, so every retry is identical."""
+        pending = self.parcels[0]
+        if pending.bytes is None:
+            pending.bytes = pending.batch.build(producer_id, epoch, self._sequence)
+        return pending.bytes
 
-    def delivered(self, first: int, broker_ms: int, log_start: int) -> str:
-        """The first batch is written, from that offset on; returns why that cannot be, or ''."""
-        if first != UNKNOWN_OFFSET:
-            if first <= self._last:
+    def delivered(self, base_offset: int, broker_ms: int, log_start: int) -> str:
+        """Complete the first batch. Returns an error message if the offset went back, else ""."""
+        if base_offset != UNKNOWN_OFFSET:
+            if base_offset <= self._last:
                 return (
-                    f"{self} was made anew, or has lost records, while the transaction wrote to it"
+                    f"{self} was recreated, or has lost records, while the transaction wrote to it"
                 )
             if self._first == UNKNOWN_OFFSET and self._sequence == 0:
-                self._first = first
-            self._last = first + self.parcels[0].batch.record_count() - 1
-        parcel = self.parcels.popleft()
-        self._sequence += parcel.batch.record_count()
-        parcel.written(self.where, first, broker_ms, log_start)
+                self._first = base_offset
+            self._last = base_offset + self.parcels[0].batch.record_count() - 1
+        pending = self.parcels.popleft()
+        self._sequence += pending.batch.record_count()
+        pending.written(self.where, base_offset, broker_ms, log_start)
         return ""
 
     def fail(self, failure: TransactionAborted) -> None:
@@ -119,7 +132,7 @@ class Lane:
 
     @property
     def result(self) -> Written | None:
-        """What was written, None if nothing was."""
+        """The range of records written, or None if there is none."""
         if not self._sequence:
             return None
         return Written(self.where.topic, self.where.partition, self._first, self._sequence)

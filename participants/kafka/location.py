@@ -1,4 +1,4 @@
-"""Where the brokers are and how to get in: the arguments of `Kafka(...)`, checked."""
+"""Validate the connection and security arguments of `Kafka(...)`."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _OTHERS = (
     "bootstrap_servers", "mode", "outbox", "request_timeout", "max_batch_size", "max_request_size",
     "compression_type", "linger_ms",
 )  # fmt: skip
-"""Of a participant, beside those of security; for who has mistyped one of them."""
+"""The participant's other options, used for suggestions when one is misspelled."""
 _EXAMPLE = "'broker1:9092,broker2:9092'"
 
 Address = tuple[str, int]
 
 
 class Mode(StrEnum):
-    """How records become part of a transaction."""
+    """How Kafka records participate in a transaction."""
 
     PREPARED = "prepared"
     LAST_RESOURCE = "last_resource"
@@ -42,20 +42,20 @@ class Mode(StrEnum):
 
     @classmethod
     def read(cls, name: str, mode: object) -> Mode:
-        """The mode of that name; raises `ConfigurationError` that lists them."""
+        """Parse the mode of participant `name`. Raises `ConfigurationError` listing the modes."""
         try:
             return cls(str(mode))
         except ValueError:
             raise ConfigurationError(
-                f"participant {name!r}: unknown mode {mode!r}: there are {', '.join(cls)}"
+                f"participant {name!r}: unknown mode {mode!r}: expected one of {', '.join(cls)}"
             ) from None
 
 
 class Location(msgspec.Struct, frozen=True):
-    """The brokers to begin with; `str()` is host:port, for people, without any secret.
+    """Bootstrap servers and connection options. `str()` shows only the addresses, no secrets.
 
-    `request_timeout` is how long a broker may take to answer, in seconds. `security` has the
-    options of that kind as aiokafka's clients take them, `ssl_context` among them.
+    `request_timeout` is in seconds. `security` holds the security options, including `ssl_context`,
+    in the form that aiokafka's clients accept.
     """
 
     servers: tuple[Address, ...]
@@ -71,22 +71,22 @@ class Location(msgspec.Struct, frozen=True):
         request_timeout: float = REQUEST_TIMEOUT,
         **options: Any,
     ) -> Location:
-        """Raises `ConfigurationError` that names the participant, the option and what it may be.
+        """Validate the options. Raises `ConfigurationError` naming the option and its valid values.
 
-        Beside aiokafka's own options, `ssl_cafile`, `ssl_certfile`, `ssl_keyfile` and
-        `ssl_password` name files of certificates, where no `ssl_context` can be given.
+        In addition to aiokafka's options, `ssl_cafile`, `ssl_certfile`, `ssl_keyfile` and
+        `ssl_password` configure TLS where an `ssl_context` cannot be passed.
         """
         if not isinstance(request_timeout, int | float) or not 0 < request_timeout <= 600:
             raise ConfigurationError(
-                f"participant {name!r}: request_timeout is seconds, above 0 and at most 600, "
-                f"such as {REQUEST_TIMEOUT:g}; got {request_timeout!r}"
+                f"participant {name!r}: request_timeout must be a number of seconds above 0 and "
+                f"at most 600, such as {REQUEST_TIMEOUT:g}; got {request_timeout!r}"
             )
         servers = _read_servers(name, bootstrap_servers)
         return cls(servers, float(request_timeout), _read_security(name, options))
 
     @property
     def client_options(self) -> dict[str, Any]:
-        """Where and how a client of aiokafka connects, as its constructors take it."""
+        """Keyword arguments that connect an aiokafka client to the same cluster."""
         servers = [f"{_in_brackets(host)}:{port}" for host, port in self.servers]
         return {"bootstrap_servers": servers, **self.security}
 
@@ -97,15 +97,15 @@ class Location(msgspec.Struct, frozen=True):
         return f"<Location {self}>"
 
 
-def _read_servers(name: str, given: str | Iterable[str]) -> tuple[Address, ...]:
-    if isinstance(given, str):
-        texts = given.split(",")
-    elif isinstance(given, list | tuple) and all(isinstance(each, str) for each in given):
-        texts = list(given)
+def _read_servers(name: str, servers: str | Iterable[str]) -> tuple[Address, ...]:
+    if isinstance(servers, str):
+        texts = servers.split(",")
+    elif isinstance(servers, list | tuple) and all(isinstance(server, str) for server in servers):
+        texts = list(servers)
     else:
         raise ConfigurationError(
-            f"participant {name!r}: bootstrap_servers is text such as {_EXAMPLE}; "
-            f"got {shown(given)}"
+            f"participant {name!r}: bootstrap_servers must be a string such as {_EXAMPLE}; got "
+            f"{shown(servers)}"
         )
     addresses = [_read_address(name, text.strip()) for text in texts if text.strip()]
     if not addresses:
@@ -116,17 +116,21 @@ def _read_servers(name: str, given: str | Iterable[str]) -> tuple[Address, ...]:
 
 
 def _read_address(name: str, text: str) -> Address:
-    """host, host:port, [IPv6] or [IPv6]:port."""
+    """Parse host, host:port, [IPv6] or [IPv6]:port."""
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
         port = rest.removeprefix(":") if closed and (not rest or rest[0] == ":") else "?"
     else:
         host, _, port = text.partition(":")
     is_port = not port or (port.isascii() and port.isdigit() and 0 < int(port) < 65536)
-    if not host or not is_port or any(each.isspace() or each in "/@" for each in host):
+    if (
+        not host
+        or not is_port
+        or any(character.isspace() or character in "/@" for character in host)
+    ):
         raise ConfigurationError(
-            f"participant {name!r}: {shown(text)} in bootstrap_servers is no address: expected "
-            f"something like {_EXAMPLE}"
+            f"participant {name!r}: {shown(text)} in bootstrap_servers is not an address: "
+            f"expected something like {_EXAMPLE}"
         )
     return host, int(port or PORT_DEFAULT)
 
@@ -155,19 +159,19 @@ def _read_security(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 def _check_choice(name: str, option: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
         raise ConfigurationError(
-            f"participant {name!r}: {option} is {value!r}: there are {', '.join(choices)}"
+            f"participant {name!r}: {option} is {value!r}: expected one of {', '.join(choices)}"
         )
 
 
 def _check_no_stray(name: str, given: Mapping[str, Any], protocol: str) -> None:
-    """An option that would have no effect is a mistake, mostly of the protocol."""
-    for kind, needed in (("ssl_", "SSL"), ("sasl_", "SASL")):
-        stray = next((option for option in given if option.startswith(kind)), None)
-        if stray is not None and needed not in protocol:
-            fit = " or ".join(each for each in PROTOCOLS if needed in each)
+    """Reject options that would have no effect, which usually means the protocol is wrong."""
+    for prefix, needed in (("ssl_", "SSL"), ("sasl_", "SASL")):
+        unused = next((option for option in given if option.startswith(prefix)), None)
+        if unused is not None and needed not in protocol:
+            suitable = " or ".join(candidate for candidate in PROTOCOLS if needed in candidate)
             raise ConfigurationError(
-                f"participant {name!r}: {stray} has no effect with security_protocol "
-                f"{protocol}: set it to {fit}"
+                f"participant {name!r}: {unused} has no effect with security_protocol "
+                f"{protocol}: set it to {suitable}"
             )
 
 

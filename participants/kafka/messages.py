@@ -1,8 +1,8 @@
-"""Requests, each in one version that we choose, and the error codes by name.
+"""Request builders, each for one fixed API version, and Kafka's error codes.
 
-Fields of answers have the names of Kafka's protocol guide; arrays of structures are tuples in the
-order of the fields. TransactionalId, producer id and epoch are as in KIP-98, the requests that
-describe and list transactions and producers are those of KIP-664.
+Response fields are named as in Kafka's protocol guide; structs in arrays are tuples in field order.
+Transactional ids, producer ids and epochs are defined by KIP-98, and the requests that describe and
+list transactions and producers by KIP-664.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from syncpoint.participants.kafka.wire import Form
 
 
 class Code(IntEnum):
-    """Error codes of brokers. aiokafka has no class for some, so integers are compared."""
+    """Broker error codes. Compared as integers, because aiokafka has no class for some."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0
@@ -81,11 +81,11 @@ COORDINATOR_MOVES = frozenset(
         Code.NOT_COORDINATOR,
     )
 )
-"""The coordinator of an id is another broker, or not ready: nothing was done; look it up again."""
+"""The coordinator has moved or is not ready. The request had no effect: look it up again."""
 
 
 def code_name(code: int) -> str:
-    """As Kafka's documentation has it, with the number: `INVALID_TXN_STATE (48)`."""
+    """Format an error code as its name and number, such as `INVALID_TXN_STATE (48)`."""
     try:
         return f"{Code(code).name} ({int(code)})"
     except ValueError:
@@ -93,54 +93,54 @@ def code_name(code: int) -> str:
 
 
 class Request:
-    """One request in the one version in which we send it, encoded once."""
+    """A broker request, encoded once on construction."""
 
     __slots__ = ("content", "form", "name")
 
-    def __init__(self, name: str, form: Form, *fields: Any) -> None:
+    def __init__(self, name: str, codec: Form, *fields: Any) -> None:
         self.name = name
-        self.form = form
-        self.content = form.write(*fields)
+        self.form = codec
+        self.content = codec.write(*fields)
 
     def check(self, versions: Mapping[int, tuple[int, int]]) -> None:
-        """Raises `Unsupported` if a broker that knows these versions does not understand it."""
-        least, most = versions.get(self.form.key, (0, -1))
-        if not least <= self.form.version <= most:
+        """Raise `UnsupportedApiVersion` if this request is outside the broker's version range."""
+        min_version, max_version = versions.get(self.form.key, (0, -1))
+        if not min_version <= self.form.version <= max_version:
             raise Unsupported(f"{self.name} v{self.form.version}")
 
 
 class Unsupported(Exception):
-    """The broker does not know this version of this request, which the text names."""
+    """The broker does not support the request version named in the message."""
 
 
 _Partitions = Mapping[str, Iterable[int]]
 
 
 def find_coordinator(key: str, *, of_group: bool) -> Request:
-    """Which broker is in charge of a transactional id, or of a consumer group."""
+    """Build FindCoordinator for a transactional id or a consumer group."""
     return Request("FindCoordinator", guide.FIND_COORDINATOR, key, 0 if of_group else 1)
 
 
 def metadata(topics: Sequence[str], *, create: bool) -> Request:
-    """The brokers and these topics; missing topics are made if the broker does such things."""
+    """Build Metadata for `topics`. With `create`, brokers may auto-create missing ones."""
     return Request("Metadata", guide.METADATA, list(topics), create)
 
 
 def init_producer_id(transactional_id: str, timeout_ms: int) -> Request:
-    """Begins a producer, and aborts and fences whatever the id had open: see `Finisher`."""
+    """Build InitProducerId, which also aborts and fences the id's open transaction."""
     return Request("InitProducerId", wire.BEGIN, transactional_id, timeout_ms)
 
 
 def add_partitions(
     transactional_id: str, producer_id: int, epoch: int, partitions: _Partitions
 ) -> Request:
-    who = transactional_id, producer_id, epoch
-    return Request("AddPartitionsToTxn", wire.ADD, *who, partitions)
+    producer_fields = transactional_id, producer_id, epoch
+    return Request("AddPartitionsToTxn", wire.ADD, *producer_fields, partitions)
 
 
 def add_offsets(transactional_id: str, producer_id: int, epoch: int, group: str) -> Request:
-    who = transactional_id, producer_id, epoch
-    return Request("AddOffsetsToTxn", guide.ADD_OFFSETS, *who, group)
+    producer_fields = transactional_id, producer_id, epoch
+    return Request("AddOffsetsToTxn", guide.ADD_OFFSETS, *producer_fields, group)
 
 
 def commit_offsets(
@@ -154,14 +154,21 @@ def commit_offsets(
     member: str = "",
     instance: str | None = None,
 ) -> Request:
-    """For the group's coordinator. `offsets` has (partition, offset, metadata) of each topic.
+    """Build TxnOffsetCommit, to be sent to the group coordinator.
 
-    With generation, member and instance of the consumer it is refused once the group has given the
-    partitions to another (KIP-447).
+    `offsets` maps each topic to (partition, offset, metadata) tuples. If `generation`, `member` and
+    `instance` are given, the broker rejects the request once the group has reassigned the
+    partitions (KIP-447).
     """
     topics = [
-        (topic, [(number, at, -1, note) for number, at, note in each])
-        for topic, each in offsets.items()
+        (
+            topic,
+            [
+                (number, offset, -1, offset_metadata)
+                for number, offset, offset_metadata in partitions
+            ],
+        )
+        for topic, partitions in offsets.items()
     ]
     fields = (transactional_id, group, producer_id, epoch, generation, member, instance)
     return Request("TxnOffsetCommit", guide.COMMIT_OFFSETS, *fields, topics)
@@ -170,31 +177,31 @@ def commit_offsets(
 def end_transaction(
     transactional_id: str, producer_id: int, epoch: int, *, commit: bool
 ) -> Request:
-    """EndTxn v0, which is safe on every cluster and leaves the epoch as it is."""
+    """Build EndTxn v0, which is safe on every cluster and leaves the epoch unchanged."""
     return Request("EndTxn", wire.END, transactional_id, producer_id, epoch, commit)
 
 
 def end_and_go_on(transactional_id: str, producer_id: int, epoch: int, *, commit: bool) -> Request:
-    """EndTxn v5: the id's next transaction has an epoch of its own, which the answer tells."""
+    """Build EndTxn v5, which bumps the epoch and returns it for the next transaction."""
     return Request("EndTxn", guide.END_AND_GO_ON, transactional_id, producer_id, epoch, commit)
 
 
 def features() -> Request:
-    """ApiVersions, asked once more for the levels of the cluster's features."""
+    """Build ApiVersions, to read the cluster's feature levels."""
     return Request("ApiVersions", FEATURES, "syncpoint", "0")
 
 
 def produce(
     transactional_id: str, batches: Mapping[str, Iterable[tuple[int, bytes]]], timeout_ms: int
 ) -> Request:
-    """Batches of records, each for one partition of a topic; answered when all in sync have it."""
+    """Build Produce with acks=all. `batches` maps each topic to (partition, batch) pairs."""
     return Request("Produce", wire.PRODUCE, transactional_id, timeout_ms, batches)
 
 
 def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) -> Request:
-    """Where a group stands, from its coordinator; -1 where it has committed nothing.
+    """Build OffsetFetch. The response has -1 for partitions without a committed offset.
 
-    Stable: refused while a transaction is open that may move it (KIP-447).
+    With `stable`, it fails while an open transaction may still change an offset (KIP-447).
     """
     topics = [(topic, list(numbers)) for topic, numbers in partitions.items()]
     return Request("OffsetFetch", guide.FETCH_OFFSETS, group, topics, stable)
@@ -204,9 +211,10 @@ EARLIEST, LATEST = -2, -1
 
 
 def list_offsets(partitions: _Partitions, when: int, *, committed: bool = False) -> Request:
-    """`EARLIEST` or `LATEST` of partitions that this broker leads.
+    """Build ListOffsets for the `EARLIEST` or `LATEST` offsets, to be sent to the leader.
 
-    Committed: the latest is where `read_committed` readers wait, behind what is still open.
+    With `committed`, the latest offset is the last stable offset, at which `read_committed`
+    consumers wait for open transactions.
     """
     topics = [(topic, [(n, when) for n in numbers]) for topic, numbers in partitions.items()]
     return Request("ListOffsets", guide.LIST_OFFSETS, -1, int(committed), topics)
@@ -217,9 +225,9 @@ def describe_transactions(transactional_ids: Iterable[str]) -> Request:
 
 
 def list_transactions(states: Iterable[str], producers: Iterable[int] = ()) -> Request:
-    """The ids that one broker is the coordinator of, or those of them with these producer ids.
+    """Build ListTransactions for one broker, optionally filtered by producer id.
 
-    Those that we may not see are left out.
+    The broker silently omits ids that the principal may not describe.
     """
     return Request("ListTransactions", guide.LIST_TRANSACTIONS, list(states), list(producers))
 
@@ -229,10 +237,10 @@ def describe_producers(partitions: _Partitions) -> Request:
     return Request("DescribeProducers", guide.DESCRIBE_PRODUCERS, topics)
 
 
-def codes_of(answer: Any) -> list[int]:
-    """Every error code in an answer of a coordinator, whichever way it nests them."""
-    if hasattr(answer, "error_code"):
-        return [answer.error_code]
-    if hasattr(answer, "errors"):
-        return [code for _, partitions in answer.errors for _, code in partitions]
-    return [code for code, *_ in getattr(answer, "transaction_states", ())]
+def codes_of(response: Any) -> list[int]:
+    """Return every error code in a coordinator's response, however it is nested."""
+    if hasattr(response, "error_code"):
+        return [response.error_code]
+    if hasattr(response, "errors"):
+        return [code for _, partitions in response.errors for _, code in partitions]
+    return [code for code, *_ in getattr(response, "transaction_states", ())]

@@ -1,7 +1,7 @@
-"""What is known of the cluster: its brokers, and the topics that are used, with their leaders.
+"""Cache of cluster metadata: the brokers, and the topics in use with their leaders.
 
-Nothing is fetched by a clock: the caller says when an answer has shown the metadata to be stale,
-and what is older than `METADATA_SECONDS_MAX` is fetched again when it is used.
+There is no background refresh. Callers refresh when a response shows the cache to be stale, and
+metadata older than `MAX_METADATA_AGE` is fetched again on use.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from syncpoint.participants.kafka.replies import right_needed
 
 METADATA_SECONDS_MAX = 300.0
 CREATION_SECONDS_MAX = 1.0
-"""For how long a topic that is not there is asked for: brokers may create it when it is."""
+"""Seconds to keep looking up a missing topic, which brokers may create on first use."""
 
 
 class RequestRefused(TransactionError):
-    """A definite answer of the broker: an error code, which repeating alone does not change."""
+    """A broker returned an error code that retrying alone will not change."""
 
-    def __init__(self, code: int, what: str, fix: str = "") -> None:
-        right = right_needed(code)
-        fix = f"the principal needs {right}" if right else fix
-        super().__init__(f"{what}: {code_name(code)}" + (f". Fix: {fix}" if fix else ""))
+    def __init__(self, code: int, operation: str, fix: str = "") -> None:
+        acl = right_needed(code)
+        fix = f"the principal needs {acl}" if acl else fix
+        super().__init__(f"{operation}: {code_name(code)}" + (f". Fix: {fix}" if fix else ""))
         self.code = code
         self.name = code_name(code).partition(" ")[0]
 
 
 class Topic(NamedTuple):
-    """`leaders` has the broker that leads each partition which has one."""
+    """A topic's error code and partitions. `leaders` omits partitions that have no leader."""
 
     error: int
     partitions: Sequence[int]
@@ -47,11 +47,15 @@ _MISSING = Topic(Code.UNKNOWN_TOPIC_OR_PARTITION, (), {})
 
 
 class Metadata:
-    """Methods that ask raise `KafkaUnavailable`, or `ConfigurationError` for another cluster."""
+    """Cached brokers, topics and partition leaders of one cluster.
 
-    def __init__(self, name: str, location: Location, connections: Connections) -> None:
+    Methods that contact a broker raise `KafkaUnavailable`, or `ConfigurationError` if the cluster
+    id has changed.
+    """
+
+    def __init__(self, name: str, config: Location, connections: Connections) -> None:
         self._name = name
-        self._location = location
+        self._location = config
         self._connections = connections
         self._topics: dict[str, Topic] = {}
         self._used: set[str] = set()
@@ -63,9 +67,9 @@ class Metadata:
         self.brokers: dict[int, Address] = {}
 
     async def refresh(self) -> None:
-        """Fetch it again.
+        """Fetch the metadata again.
 
-        Calls at the same time share one answer, or one failure, that is younger than all of them.
+        Concurrent calls share the result or error of one fetch that started after all of them.
         """
         needed = self._fetches + (2 if self._fetching.locked() else 1)
         async with self._fetching:
@@ -75,48 +79,48 @@ class Metadata:
                 raise self._failure
 
     async def partitions_of(self, topic: str) -> Sequence[int]:
-        """From the metadata at hand if it is there; raises `RequestRefused` if it is missing."""
-        at_hand = self.partitions_at_hand(topic)
-        if at_hand is not None:
-            return at_hand
-        patience = Patience(CREATION_SECONDS_MAX)
+        """Return a topic's partitions, cached if possible. Raises `RequestRefused` if missing."""
+        cached = self.partitions_at_hand(topic)
+        if cached is not None:
+            return cached
+        retry = Patience(CREATION_SECONDS_MAX)
         while True:
             self._used.add(topic)
             await self.refresh()
             known = self._topics.get(topic, _MISSING)
             if known.partitions and not known.error:
                 return known.partitions
-            is_coming = known.error in (
+            may_appear = known.error in (
                 Code.UNKNOWN_TOPIC_OR_PARTITION,
                 Code.LEADER_NOT_AVAILABLE,
                 Code.NONE,
             )
-            if not is_coming or not await patience.pause():
+            if not may_appear or not await retry.pause():
                 self._used.discard(topic)
                 raise self._no_topic(topic, known.error)
 
     def partitions_at_hand(self, topic: str) -> Sequence[int] | None:
-        """Without asking anybody; None when somebody has to be asked."""
+        """Return a topic's cached partitions, or None if a fetch is needed."""
         known = self._topics.get(topic, _MISSING)
-        is_old = asyncio.get_running_loop().time() - self._fetched > METADATA_SECONDS_MAX
-        return None if known.error or is_old else known.partitions
+        is_stale = asyncio.get_running_loop().time() - self._fetched > METADATA_SECONDS_MAX
+        return None if known.error or is_stale else known.partitions
 
     def leader(self, topic: str, partition: int) -> int | None:
         node = self._topics.get(topic, _MISSING).leaders.get(partition)
         return node if node in self.brokers else None
 
     async def topic(self, name: str) -> Topic:
-        """One topic as it is now, without creating it. Raises `RequestRefused` if it is missing."""
-        answer = await self.ask_anyone(messages.metadata([name], create=False))
-        found = _read_topics(answer)[name]
-        if found.error:
-            raise self._no_topic(name, found.error)
-        return found
+        """Fetch a topic's metadata without creating it. Raises `RequestRefused` if missing."""
+        response = await self.ask_anyone(messages.metadata([name], create=False))
+        metadata = _read_topics(response)[name]
+        if metadata.error:
+            raise self._no_topic(name, metadata.error)
+        return metadata
 
     async def _fetch(self) -> None:
         try:
-            answer = await self.ask_anyone(messages.metadata(sorted(self._used), create=True))
-            self._take(answer)
+            response = await self.ask_anyone(messages.metadata(sorted(self._used), create=True))
+            self._take(response)
             self._failure = None
         except TransactionError as error:
             self._failure = error
@@ -124,51 +128,51 @@ class Metadata:
         finally:
             self._fetches += 1
 
-    def _take(self, answer: Any) -> None:
-        if not answer.brokers:
+    def _take(self, response: Any) -> None:
+        if not response.brokers:
             raise KafkaUnavailable(f"{self._name}: {self._location} knows of no broker yet")
-        identity = f"kafka:{answer.cluster_id}"
+        identity = f"kafka:{response.cluster_id}"
         if self.identity and identity != self.identity:
             raise ConfigurationError(
                 f"participant {self._name!r}: {self._location} is another cluster ({identity}) "
                 f"than at first ({self.identity}): correct bootstrap_servers"
             )
         self.identity = identity
-        self.brokers = {node: (host, port) for node, host, port, *_ in answer.brokers}
-        self._topics = _read_topics(answer)
+        self.brokers = {node: (host, port) for node, host, port, *_ in response.brokers}
+        self._topics = _read_topics(response)
         self._fetched = asyncio.get_running_loop().time()
 
     async def ask_anyone(self, request: Request, seconds: float | None = None) -> Any:
-        """The first broker that answers: of those that are known, then of those to begin with.
+        """Try the known brokers, then the bootstrap servers, and return the first response.
 
-        The time, that of a request unless told otherwise, is shared out among them.
+        The timeout, `request_timeout` by default, is divided evenly among the addresses.
         """
         known = list(self.brokers.values())
         random.shuffle(known)
-        refused: ConfigurationError | None = None
-        lost: KafkaUnavailable | None = None
+        config_error: ConfigurationError | None = None
+        unavailable: KafkaUnavailable | None = None
         addresses = list(dict.fromkeys((*known, *self._location.servers)))
         limit = self._location.request_timeout if seconds is None else seconds
         for address in addresses:
             try:
                 return await self._connections.ask(address, request, limit / len(addresses))
             except KafkaUnavailable as error:
-                lost = error
+                unavailable = error
             except ConfigurationError as error:
-                refused = error
-        raise refused or lost or AssertionError("there is an address to begin with")
+                config_error = error
+        raise config_error or unavailable or AssertionError("bootstrap_servers is never empty")
 
     def _no_topic(self, topic: str, code: int) -> RequestRefused:
         fix = "create it first" if code == Code.UNKNOWN_TOPIC_OR_PARTITION else ""
         return RequestRefused(code, f"{self._name}: topic {topic!r}", fix)
 
 
-def _read_topics(answer: Any) -> dict[str, Topic]:
+def _read_topics(response: Any) -> dict[str, Topic]:
     return {
         name: Topic(
             error,
             sorted(number for _, number, *_ in partitions),
             {number: leader for _, number, leader, *_ in partitions if leader >= 0},
         )
-        for error, name, _, partitions in answer.topics
+        for error, name, _, partitions in response.topics
     }

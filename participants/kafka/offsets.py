@@ -1,4 +1,4 @@
-"""Consumer groups whose offsets are committed with a branch: KIP-98, and KIP-447 for fencing."""
+"""Commit consumer group offsets in a branch (KIP-98), with member fencing (KIP-447)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from syncpoint.participants.kafka.refusals import GOES_AGAIN, refusal, worst
 
 
 class Group(msgspec.Struct, frozen=True):
-    """A group, and the membership that the broker is to check, if any."""
+    """A consumer group and, optionally, the membership that the broker must verify."""
 
     name: str
     generation: int = -1
@@ -26,14 +26,14 @@ class Group(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, group: object) -> Group:
-        """Of a group's id, or of a consumer; raises `TransactionError` if it is neither."""
+        """Convert a group id or a consumer. Raises `TransactionError` for anything else."""
         if isinstance(group, Group):
             return group
         if isinstance(group, str) and group:
             return cls(group)
         if not isinstance(group, AIOKafkaConsumer):
             raise TransactionError(
-                "group is the id of a consumer group or an AIOKafkaConsumer, not "
+                "group must be the id of a consumer group or an AIOKafkaConsumer, not "
                 f"{'empty' if group == '' else f'a {type(group).__name__}'}"
             )
         membership = private.membership_of(group)
@@ -45,38 +45,42 @@ class Group(msgspec.Struct, frozen=True):
 
 
 class Offsets:
-    """The offsets that one branch commits."""
+    """Commits consumer offsets in the Kafka transaction of one branch."""
 
-    def __init__(self, course: OpenBranch) -> None:
-        self._course = course
+    def __init__(self, state: OpenBranch) -> None:
+        self._course = state
         self._added: set[str] = set()
 
     @property
     def groups(self) -> tuple[str, ...]:
-        """Those whose offsets are part of the transaction."""
+        """The groups whose offsets are part of the transaction."""
         return tuple(sorted(self._added))
 
     async def commit(self, offsets: Mapping[TopicPartition, tuple[int, str]], group: Group) -> None:
-        """AddOffsetsToTxn, once for a group, and TxnOffsetCommit; returns when both are taken.
+        """Send AddOffsetsToTxn, once per group, then TxnOffsetCommit, and wait for both.
 
-        Raises `TransactionAborted` when the broker says no, and at the deadline.
+        Raises `TransactionAborted` on a fatal broker error or at the deadline.
         """
-        course = self._course
-        producer = await course.begun()
-        who = course.transactional_id, producer.producer_id, producer.epoch
+        state = self._course
+        producer = await state.begun()
+        producer_fields = state.transactional_id, producer.producer_id, producer.epoch
         if group.name not in self._added:
-            course.may_be_open = True
-            adding = messages.add_offsets(*who, group.name)
+            state.may_be_open = True
+            add_request = messages.add_offsets(*producer_fields, group.name)
             await self._until_taken(
-                lambda: course.cluster.ask_coordinator(who[0], adding, course.seconds_left),
+                lambda: state.cluster.ask_coordinator(
+                    producer_fields[0], add_request, state.seconds_left
+                ),
                 f"group {group.name}",
             )
             self._added.add(group.name)
         topics: dict[str, list[tuple[int, int, str]]] = {}
-        for where, (offset, metadata) in offsets.items():
-            topics.setdefault(where.topic, []).append((where.partition, offset, metadata))
-        committing = messages.commit_offsets(
-            *who,
+        for topic_partition, (offset, metadata) in offsets.items():
+            topics.setdefault(topic_partition.topic, []).append(
+                (topic_partition.partition, offset, metadata)
+            )
+        commit_request = messages.commit_offsets(
+            *producer_fields,
             topics,
             group=group.name,
             generation=group.generation,
@@ -84,24 +88,24 @@ class Offsets:
             instance=group.instance,
         )
         await self._until_taken(
-            lambda: course.cluster.ask_group_coordinator(
-                group.name, committing, course.seconds_left
+            lambda: state.cluster.ask_group_coordinator(
+                group.name, commit_request, state.seconds_left
             ),
             f"group {group.name}",
         )
 
-    async def _until_taken(self, ask: Callable[[], Coroutine[Any, Any, Any]], what: str) -> None:
-        """Ask until no code in the answer says that it may go again."""
-        pause = PAUSE_FIRST
+    async def _until_taken(self, send: Callable[[], Coroutine[Any, Any, Any]], target: str) -> None:
+        """Repeat a request while its response has only retriable errors."""
+        backoff = PAUSE_FIRST
         while True:
             try:
-                code = worst(messages.codes_of(await ask()))
-                why = f"{what}: {code_name(code)}"
+                code = worst(messages.codes_of(await send()))
+                reason = f"{target}: {code_name(code)}"
             except KafkaUnavailable as error:
-                code, why = Code.NETWORK_EXCEPTION, str(error)
+                code, reason = Code.NETWORK_EXCEPTION, str(error)
             if code == Code.NONE:
                 return
             if code not in GOES_AGAIN:
-                raise refusal(what, code)
-            pause = await self._course.pause(pause, why)
+                raise refusal(target, code)
+            backoff = await self._course.pause(backoff, reason)
             self._course.raise_failure()

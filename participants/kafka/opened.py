@@ -1,7 +1,6 @@
-"""What a participant has while a coordinator is open: its brokers, and what each branch sends.
+"""State of a Kafka participant while its coordinator is open: the cluster and open branches.
 
-Everything here lives on one event loop. Threads of synchronous transactions have everything done on
-the loop.
+All of it belongs to one event loop, to which the threads of synchronous transactions submit work.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ RECENT_MAX = 10_000
 CLOSING_SECONDS_MAX = 2.0
 
 DECISION_SECONDS = 30.0
-"""So much longer than until the deadline a last resource may be asked for its answer."""
+"""Time after the transaction's deadline during which a last resource may still be resolved."""
 
 
 class _Entry:
-    """What a running transaction has here; `lock` lets one task open it while others wait."""
+    """A transaction's branch here. `lock` lets one task open it while the others wait."""
 
     __slots__ = ("branch", "lock")
 
@@ -48,9 +47,9 @@ class _Entry:
 
 
 class OpenedKafka:
-    """Everything that lives from `open` to `close`, on one event loop.
+    """The resources that a `Kafka` participant holds between `open` and `close`.
 
-    Nothing is connected before `reach`.
+    No connection is made before `connect`.
     """
 
     def __init__(
@@ -71,16 +70,17 @@ class OpenedKafka:
         self._timeout_most_ms: int | None = None
         self._reaching = asyncio.Lock()
         self._options = options
-        # Keyed by the object: asking a transaction for its id makes its commit a recorded one. Kept
-        # as long as that is, so that a branch which has ended is never followed by a second one.
+        # Keyed by the object, because reading a transaction's id forces its commit to be logged. An
+        # entry lives as long as its transaction, so a finished branch is never followed by a
+        # second.
         self._entries: WeakKeyDictionary[GlobalTransaction, _Entry] = WeakKeyDictionary()
         self._prepared_at: dict[BranchId, float] = {}
         self._not_open: Set[BranchId] = frozenset()
 
     async def reach(self) -> None:
-        """Find the brokers and check what the mode needs of them, once.
+        """Connect to the brokers and check that they support the mode. Runs once.
 
-        Raises `KafkaUnavailable` while they do not answer, and `ConfigurationError` with the fix.
+        Raises `KafkaUnavailable` while they are unreachable, or `ConfigurationError` with the fix.
         """
         if self._timeout_most_ms is not None:
             return
@@ -93,109 +93,111 @@ class OpenedKafka:
                 )
 
     async def publisher(self, transaction: GlobalTransaction) -> Publisher:
-        """What the transaction sends with; the first call enlists, for all of its tasks.
+        """Return the transaction's producer, shared by all its tasks, enlisting on first use.
 
-        Raises `TransactionError` once the commit began.
+        Raises `TransactionError` once the commit has started.
         """
-        entry = self._entries.get(transaction)
-        branch = None if entry is None else entry.branch
-        work = self.by_branch.get(branch or await self._in_turn(transaction))
-        if work is None or transaction.is_over:
+        enlistment = self._entries.get(transaction)
+        branch = None if enlistment is None else enlistment.branch
+        open_branch = self.by_branch.get(branch or await self._in_turn(transaction))
+        if open_branch is None or transaction.is_over:
             raise TransactionError(f"{self._participant.name}: {COMMIT_BEGAN}")
-        return work.publisher
+        return open_branch.publisher
 
     async def _in_turn(self, transaction: GlobalTransaction) -> BranchId:
-        """The transaction's branch, once it has begun, by whichever task came first."""
+        """Return the transaction's branch id. The first task to get here opens the branch."""
         name = self._participant.name
         if transaction.log_id != self.binding.log:
             raise ConfigurationError(
                 f"{name} was opened by another coordinator than the one whose transaction runs "
                 "here: one coordinator must have both"
             )
-        entry = self._entries.setdefault(transaction, _Entry())
-        async with entry.lock:
-            if entry.branch is None:
-                # No place is asked for (`GlobalTransaction.admit`): nothing here is scarce.
-                entry.branch = await self._begin(transaction)
-            return entry.branch
+        enlistment = self._entries.setdefault(transaction, _Entry())
+        async with enlistment.lock:
+            if enlistment.branch is None:
+                # No admission control (`GlobalTransaction.admit`): connections are shared.
+                enlistment.branch = await self._begin(transaction)
+            return enlistment.branch
 
     async def _begin(self, transaction: GlobalTransaction) -> BranchId:
-        name, is_last = self._participant.name, self._participant.mode is not Mode.PREPARED
-        xid = await transaction.enlist(self._participant, last_resource=is_last)
+        name, is_last_resource = self._participant.name, self._participant.mode is not Mode.PREPARED
+        xid = await transaction.enlist(self._participant, last_resource=is_last_resource)
         if transaction.is_over:
             raise TransactionError(f"{name}: the transaction of {xid} is over")
-        timeout_ms = shared_ms = FOR_EVER_MS
-        if is_last:
+        timeout_ms = pooled_timeout_ms = FOR_EVER_MS
+        if is_last_resource:
             seconds = max(transaction.deadline - self.loop.time(), 0.0) + DECISION_SECONDS
             assert self._timeout_most_ms is not None
             timeout_ms = timeout_of_ours(int(seconds * 1000), self._timeout_most_ms)
-            # An id has its timeout for good: rounded up, few of them serve all transactions.
-            shared_ms = timeout_of_ours(1000 << int(seconds).bit_length(), self._timeout_most_ms)
+            # An id's timeout is fixed, so round up to let a few ids serve all transactions.
+            pooled_timeout_ms = timeout_of_ours(
+                1000 << int(seconds).bit_length(), self._timeout_most_ms
+            )
 
         async def take_id(seconds: float) -> tuple[str, Producer] | None:
-            answering = transaction if is_last else None
-            taken = await self.ids.take(xid, shared_ms, seconds, answering)
-            return None if taken is None else (taken.transactional_id, taken.producer)
+            last_resource_transaction = transaction if is_last_resource else None
+            pooled = await self.ids.take(xid, pooled_timeout_ms, seconds, last_resource_transaction)
+            return None if pooled is None else (pooled.transactional_id, pooled.producer)
 
-        until = transaction.waits_end
-        publisher = Publisher(self.cluster, xid, timeout_ms, self._options, until, take_id)
-        self.by_branch[xid.branch] = Work(name, xid, publisher)
+        deadline = transaction.waits_end
+        producer = Publisher(self.cluster, xid, timeout_ms, self._options, deadline, take_id)
+        self.by_branch[xid.branch] = Work(name, xid, producer)
         return xid.branch
 
-    # Ending.
+    # Completion.
 
-    def prepared(self, work: Work) -> None:
-        """The branch has voted: from here on the finisher has it."""
-        self.drop(work)
-        self._prepared_at[work.xid.branch] = self.loop.time()
+    def prepared(self, open_branch: Work) -> None:
+        """Record that a branch voted PREPARED. The completer handles it from now on."""
+        self.drop(open_branch)
+        self._prepared_at[open_branch.xid.branch] = self.loop.time()
         if len(self._prepared_at) > RECENT_MAX:
             del self._prepared_at[next(iter(self._prepared_at))]
 
     def is_recent(self, branch: BranchId) -> bool:
-        """It voted here, and not long ago: nothing can have eaten its records since."""
+        """Return whether the branch voted here too recently for retention to delete records."""
         prepared_at = self._prepared_at.get(branch)
         return prepared_at is not None and self.loop.time() - prepared_at < RECENT_SECONDS
 
-    def drop(self, work: Work) -> None:
-        """The branch is no longer open here."""
-        self.by_branch.pop(work.xid.branch, None)
+    def drop(self, open_branch: Work) -> None:
+        """Stop tracking an open branch."""
+        self.by_branch.pop(open_branch.xid.branch, None)
 
     def ended(self, branch: Branch) -> None:
-        """The branch has ended at the brokers, as was decided."""
+        """Release the resources of a branch that finished at the brokers as decided."""
         self._prepared_at.pop(branch.id, None)
         self.ids.release(branch.id)
         self.cluster.forget(str(branch.xid))
 
     def not_open(self, voted: Set[BranchId]) -> None:
-        """Brokers do not name these branches, which have voted here.
+        """Handle branches that voted here but that the brokers no longer list as open.
 
-        Those that they did not name the last time either were ended by other processes.
+        One missing from two consecutive listings was finished by another process: release its id.
         """
         for branch in voted & self._not_open:
             self.ids.release(branch)
         self._not_open = voted
 
-    async def give_up(self, work: Work) -> None:
-        """Nothing more is sent for the branch; the caller holds its lock, or closes everything."""
-        self.drop(work)
-        await work.publisher.give_up()
-        if not work.publisher.may_be_open:
-            self.ids.release(work.xid.branch, is_unused=True)
+    async def give_up(self, open_branch: Work) -> None:
+        """Stop sending for a branch. The caller holds its lock or is closing the participant."""
+        self.drop(open_branch)
+        await open_branch.publisher.give_up()
+        if not open_branch.publisher.may_be_open:
+            self.ids.release(open_branch.xid.branch, is_unused=True)
 
     async def close(self) -> None:
-        """Let go of everything; what has not voted is rolled back, as far as brokers answer."""
-        works = list(self.by_branch.values())
-        for work in works:
-            await self.give_up(work)
+        """Roll back the branches that have not voted, on a best-effort basis, and disconnect."""
+        open_branches = list(self.by_branch.values())
+        for open_branch in open_branches:
+            await self.give_up(open_branch)
         name = self._participant.name
-        ends = [
-            asyncio.ensure_future(self.finisher.roll_back(work.branch(name)))
-            for work in works
-            if work.publisher.may_be_open
+        rollbacks = [
+            asyncio.ensure_future(self.finisher.roll_back(open_branch.branch(name)))
+            for open_branch in open_branches
+            if open_branch.publisher.may_be_open
         ]
-        if ends:
-            await asyncio.wait(ends, timeout=CLOSING_SECONDS_MAX)
-            for end in ends:
-                end.cancel()
-            await asyncio.gather(*ends, return_exceptions=True)
+        if rollbacks:
+            await asyncio.wait(rollbacks, timeout=CLOSING_SECONDS_MAX)
+            for rollback in rollbacks:
+                rollback.cancel()
+            await asyncio.gather(*rollbacks, return_exceptions=True)
         await self.cluster.close()

@@ -1,7 +1,7 @@
-"""Mode `outbox`: records as rows of a database, written with the rest of its transaction.
+"""Mode `outbox`: store records as database rows in the same transaction as the other work.
 
-The database is reached through the small protocol `Database`, which `PostgreSQL` has. A row is part
-of the transaction, so that its record is sent if and only if that commits; `relay` publishes it.
+The database is accessed through the `OutboxDatabase` protocol, which `PostgreSQL` implements. A
+record is published, by `relay`, if and only if its transaction commits.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from syncpoint.participants.kafka.records import (
 )
 
 AGE_SECONDS_MAX = 60.0
-"""Rows that wait for longer are worth a note."""
+"""Age of the oldest row above which `syncpoint check` reports a backlog."""
 
 _UNDEFINED_TABLE = "42P01"
 _UNDEFINED_COLUMN = "42703"
@@ -49,7 +49,7 @@ NO_OFFSETS = (
 
 
 _at_hand: list[Database] = []
-"""Databases that are opened just now to be looked into."""
+"""Databases that an admin command currently has open."""
 
 Taken = asyncio.Future[Any]
 _AnyFuture = TypeVar("_AnyFuture", Taken, Future[Any])
@@ -58,26 +58,26 @@ _Rows = tuple[str, int | None, list[Record]]
 
 
 class BlockingDatabase(Protocol):
-    """The synchronous face of a `Database`."""
+    """The synchronous API of an `OutboxDatabase`."""
 
     def connection(self) -> Any:
-        """As `Database.connection`, for the thread of a synchronous transaction."""
+        """Like `OutboxDatabase.connection`, for a synchronous transaction."""
 
 
 @runtime_checkable
 class Database(Participant, Protocol):
-    """A participant that can hold rows."""
+    """A participant that can store outbox rows."""
 
     @property
     def blocking(self) -> BlockingDatabase:
-        """The same for synchronous callers."""
+        """The synchronous API."""
 
     def connection(self) -> Awaitable[Any]:
-        """The running transaction's connection: `execute(statement, parameters)` as psycopg's."""
+        """Return the current transaction's connection, which has psycopg's `execute`."""
 
 
 class OutboxBatch(Batch):
-    """A batch that keeps its records as they were given."""
+    """A batch that also keeps its unencoded records, to insert them as rows."""
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
@@ -92,27 +92,28 @@ class OutboxBatch(Batch):
 
 
 class Outbox:
-    """The outbox of the Kafka participant `name`, in the database `given` or of that name."""
+    """The outbox of Kafka participant `name`. `database` is a participant or its name."""
 
-    def __init__(self, name: str, given: object, options: Options) -> None:
-        if not isinstance(given, str | Database):
+    def __init__(self, name: str, database: object, options: Options) -> None:
+        if not isinstance(database, str | Database):
             raise ConfigurationError(
-                f"participant {name!r}: outbox is {shown(given)}: give a PostgreSQL participant, "
+                f"participant {name!r}: outbox is {shown(database)}: give a PostgreSQL "
+                "participant, "
                 'or its name, as outbox=ledger or outbox="ledger"'
             )
         self.name = name
-        self._given = check_name(given) if isinstance(given, str) else given
+        self._given = check_name(database) if isinstance(database, str) else database
         self._options = options
-        self._database: Database | None = None if isinstance(given, str) else given
+        self._database: Database | None = None if isinstance(database, str) else database
 
     @property
     def identity(self) -> str:
-        """Of the participant: that of its brokers is not known while they cannot be reached."""
+        """The participant's identity. The cluster id is not used, as brokers may be unreachable."""
         return f"kafka-outbox:{self.name}"
 
     @property
     def database(self) -> Database:
-        """The participant that holds the rows; raises `ConfigurationError` before `meet`."""
+        """The participant that stores the rows. Raises `ConfigurationError` until resolved."""
         if self._database is None:
             raise ConfigurationError(
                 f"participant {self.name!r}: its outbox {self._given!r} is known once both are "
@@ -121,35 +122,39 @@ class Outbox:
         return self._database
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Find the database among all; raises `ConfigurationError` if it is not there."""
-        wanted = self._given if isinstance(self._given, str) else self._given.name
-        found = participants.get(wanted)
-        if found is None or (found is not self._given and not isinstance(self._given, str)):
+        """Resolve the database among the participants. Raises `ConfigurationError` if missing."""
+        database_name = self._given if isinstance(self._given, str) else self._given.name
+        participant = participants.get(database_name)
+        if participant is None or (
+            participant is not self._given and not isinstance(self._given, str)
+        ):
             others = ", ".join(name for name in participants if name != self.name) or "no others"
             raise ConfigurationError(
-                f"participant {self.name!r}: its outbox {wanted!r} is no participant of this "
+                f"participant {self.name!r}: its outbox {database_name!r} is not a "
+                "participant of this "
                 f"coordinator, which has {others}: name it in Coordinator(participants=[...])"
             )
-        if not isinstance(found, Database):
+        if not isinstance(participant, Database):
             raise ConfigurationError(
-                f"participant {self.name!r}: its outbox {wanted!r} is a {type(found).__name__}, "
+                f"participant {self.name!r}: its outbox {database_name!r} is a "
+                f"{type(participant).__name__}, "
                 "which cannot hold rows: name a PostgreSQL participant"
             )
-        self._database = found
+        self._database = participant
 
-    # What a transaction sends.
+    # Sending.
 
     def create_batch(self) -> OutboxBatch:
-        """An empty batch for `send_batch`."""
+        """Create an empty batch for `send_batch`."""
         return OutboxBatch(self._options)
 
     async def send(
         self, transaction: GlobalTransaction, topic: object, partition: object, record: _Unchecked
     ) -> Taken:
-        """Insert a row in the running transaction; `record` as `checked_record` takes it.
+        """Insert a row in the current transaction. `record` is (value, key, timestamp, headers).
 
-        Raises `TransactionError` for an argument that is wrong, after which the transaction cannot
-        commit; `ConfigurationError` when the table is missing; and what the database raises.
+        Raises `TransactionError` for an invalid argument, after which the transaction cannot
+        commit, `ConfigurationError` if the table is missing, or any database error.
         """
         await self._insert(transaction, *self._checked(transaction, topic, partition, record))
         return _done(asyncio.get_running_loop().create_future())
@@ -157,27 +162,27 @@ class Outbox:
     async def send_batch(
         self, transaction: GlobalTransaction, batch: object, topic: object, partition: object
     ) -> Taken:
-        """The same for the records of a batch, in their order."""
+        """Like `send`, for the records of a batch, in order."""
         await self._insert(transaction, *_checked_batch(transaction, batch, topic, partition))
         return _done(asyncio.get_running_loop().create_future())
 
     def send_blocking(self, topic: object, partition: object, record: _Unchecked) -> Future[Any]:
-        """As `send`, in a thread of a synchronous transaction."""
+        """Like `send`, for a synchronous transaction."""
         transaction = required(f"{self.name}.blocking.send()", blocking=True)
         rows = self._checked(transaction, topic, partition, record)
         self._insert_blocking(transaction, *rows)
         return _done(Future())
 
     def send_batch_blocking(self, batch: object, topic: object, partition: object) -> Future[Any]:
-        """As `send_batch`, in a thread of a synchronous transaction."""
+        """Like `send_batch`, for a synchronous transaction."""
         transaction = required(f"{self.name}.blocking.send_batch()", blocking=True)
         rows = _checked_batch(transaction, batch, topic, partition)
         self._insert_blocking(transaction, *rows)
         return _done(Future())
 
-    def no_offsets(self, verb: str, *, blocking: bool) -> TransactionError:
-        """The refusal of `send_offsets`, after which the transaction cannot commit."""
-        transaction = required(f"{self.name}.{verb}", blocking=blocking)
+    def no_offsets(self, method: str, *, blocking: bool) -> TransactionError:
+        """Doom the transaction, and return the error that `send_offsets` raises in this mode."""
+        transaction = required(f"{self.name}.{method}", blocking=blocking)
         transaction.doom(TransactionAborted(NO_OFFSETS))
         return TransactionError(NO_OFFSETS)
 
@@ -190,8 +195,8 @@ class Outbox:
     ) -> _Rows:
         with _dooming(transaction):
             chosen = None if partition is None else checked_partition(partition)
-            size_max = self._options.max_request_size
-            return checked_topic(topic), chosen, [checked_record(*record, size_max)]
+            max_size = self._options.max_request_size
+            return checked_topic(topic), chosen, [checked_record(*record, max_size)]
 
     async def _insert(
         self,
@@ -201,9 +206,11 @@ class Outbox:
         records: list[Record],
     ) -> None:
         connection = await self.database.connection()
-        for some in _in_pieces(records):
+        for chunk in _in_pieces(records):
             with _dooming(transaction), self.explained():
-                await connection.execute(*outbox_table.insertion(self.name, topic, partition, some))
+                await connection.execute(
+                    *outbox_table.insertion(self.name, topic, partition, chunk)
+                )
 
     def _insert_blocking(
         self,
@@ -213,13 +220,13 @@ class Outbox:
         records: list[Record],
     ) -> None:
         connection = self.database.blocking.connection()
-        for some in _in_pieces(records):
+        for chunk in _in_pieces(records):
             with _dooming(transaction), self.explained():
-                connection.execute(*outbox_table.insertion(self.name, topic, partition, some))
+                connection.execute(*outbox_table.insertion(self.name, topic, partition, chunk))
 
     @contextmanager
     def explained(self) -> Iterator[None]:
-        """Turn the database's answers that an administrator must mend into what to type."""
+        """Convert schema and privilege errors to a `ConfigurationError` that names the fix."""
         try:
             yield
         except Exception as error:
@@ -243,10 +250,10 @@ class Outbox:
                 ) from error
             raise
 
-    # What commands do. The database alone is opened, whatever else is down.
+    # Admin commands. They open only the database, so they work while anything else is down.
 
     async def create(self) -> bool:
-        """Create the table; False if it is there already."""
+        """Create the table. Returns False if it already exists."""
         from psycopg.errors import DuplicateObject, DuplicateTable, UniqueViolation
 
         try:
@@ -264,39 +271,39 @@ class Outbox:
             return True
 
     async def waiting(self) -> list[Waiting]:
-        """What waits, by topic. Raises `ConfigurationError` when there is no table."""
+        """Return the unpublished rows by topic. Raises `ConfigurationError` without the table."""
         async with self._at_hand() as connection:
             with self.explained():
                 rows = await fetch(connection, outbox_table.COUNT, {"participant": self.name})
             return [Waiting(*row) for row in rows]
 
     async def check(self) -> Sequence[Finding]:
-        """What is wrong with the outbox, for `syncpoint check`; a closed database is opened."""
+        """Return the outbox findings for `syncpoint check`, opening the database if needed."""
         try:
-            waiting = await self.waiting()
+            backlog = await self.waiting()
         except TransactionError as error:
             message, _, fix = one_line(error).partition(" Fix: ")
             fix = fix or f"bring {self.database.name} back"
             return [Finding("outbox", Level.MUST_CHANGE, message.rstrip("."), fix)]
-        rows = sum(each.rows for each in waiting)
-        oldest = max((each.oldest_seconds for each in waiting), default=0.0)
-        told = f"{TABLE} of {self.database.name} has {rows} waiting"
+        rows = sum(topic.rows for topic in backlog)
+        oldest = max((topic.oldest_seconds for topic in backlog), default=0.0)
+        summary = f"{TABLE} of {self.database.name} has {rows} waiting"
         if oldest <= AGE_SECONDS_MAX:
-            return [Finding("outbox", Level.OK, told)]
+            return [Finding("outbox", Level.OK, summary)]
         return [
             Finding(
                 "outbox",
                 Level.NOTE,
-                f"{told}, the oldest for {oldest:.0f} s",
-                f"run a relay, `syncpoint outbox relay {self.name}`; its log says what holds it up",
+                f"{summary}, the oldest for {oldest:.0f} s",
+                f"run a relay, `syncpoint outbox relay {self.name}`; its log shows what blocks it",
             )
         ]
 
     @asynccontextmanager
     async def _at_hand(self) -> AsyncIterator[Any]:
-        """A connection in a transaction of its own, without the log and without Kafka."""
+        """Yield a connection in its own transaction, without the decision log or Kafka."""
         database = self.database
-        while database in _at_hand:  # for another outbox: it can be open only once
+        while database in _at_hand:  # another outbox has it open, and it opens only once
             await asyncio.sleep(0.01)
         _at_hand.append(database)
         try:
@@ -312,7 +319,7 @@ class Outbox:
 
 
 async def fetch(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:
-    """All rows as tuples, whatever kind of rows the connection makes for its user."""
+    """Return all rows as tuples, regardless of the connection's row factory."""
     from psycopg.rows import tuple_row
 
     async with connection.cursor(row_factory=tuple_row) as cursor:
@@ -328,9 +335,9 @@ async def _one(connection: Any, statement: str) -> Any:
 
 @contextmanager
 def _dooming(transaction: GlobalTransaction) -> Iterator[None]:
-    """A record that was refused is missing, so nothing else of the transaction may commit.
+    """Doom the transaction if a record is rejected, since it must not commit without it.
 
-    What the server has refused is left to it: it may have been inside a savepoint.
+    Server errors are left to the server, because they may occur inside a savepoint.
     """
     try:
         yield
@@ -344,13 +351,13 @@ def _checked_batch(
     transaction: GlobalTransaction, batch: object, topic: object, partition: object
 ) -> _Rows:
     with _dooming(transaction):
-        where = checked_topic(topic), checked_partition(partition)
+        destination = checked_topic(topic), checked_partition(partition)
         if not isinstance(batch, OutboxBatch):
             raise TransactionError(
                 "batch is not from create_batch(): create one with it, fill it and send it"
             )
         batch.give_away()
-        return *where, batch.records
+        return *destination, batch.records
 
 
 def _in_pieces(records: list[Record]) -> Iterator[list[Record]]:
@@ -359,6 +366,6 @@ def _in_pieces(records: list[Record]) -> Iterator[list[Record]]:
 
 
 def _done(future: _AnyFuture) -> _AnyFuture:
-    """There is no offset to tell yet."""
+    """Complete the future with None, since the record has no offset yet."""
     future.set_result(None)
     return future

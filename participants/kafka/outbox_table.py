@@ -1,7 +1,7 @@
-"""The table of the outbox: its SQL, and its rows as values. Nothing here connects.
+"""SQL and row types of the outbox table. No I/O.
 
-Rows have the order of their ids, which are given when they are inserted. Transactions that wait for
-each other, as two that change the same account do, get ids in the order of their commits.
+Rows are ordered by id, which is assigned on insert. Transactions that block each other, such as two
+that update the same account, get their ids in commit order.
 """
 
 from __future__ import annotations
@@ -31,24 +31,25 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 
 GRANT = f"GRANT SELECT, INSERT, DELETE ON {TABLE} TO"
-"""Services insert; a relay, and who asks how it stands, does the rest."""
+"""Services need INSERT; the relay and status queries need the rest."""
 
 EXISTS = f"SELECT to_regclass('{TABLE}') IS NOT NULL"
 
 _ROW = "(%s, %s, %s::int, %s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
 _COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
 ROWS_A_STATEMENT = 500
-"""PostgreSQL takes 65,535 parameters, and a row has eight."""
+"""PostgreSQL allows 65,535 parameters per statement, and a row has eight."""
 
-# Only who holds it publishes. It goes into the prepared branch with the rows, so that nobody passes
-# a relay that was killed before its transaction has ended. Its own statement, before the one that
-# takes rows: that one's snapshot then sees what the former holder has deleted.
+# Only the holder of this lock publishes. The prepared branch keeps it, so no relay can overtake one
+# that was killed mid-transaction. It is a separate statement before TAKE, so that TAKE's snapshot
+# sees the previous holder's deletes.
 LOCK = f"""
 SELECT pg_try_advisory_xact_lock(
     hashtextextended(%(participant)s, '{TABLE}'::regclass::oid::bigint)
 )"""
 
-# The first rows, by number and by size, but for those that are held: of a topic, from an id on.
+# Delete and return the first rows, limited by count and size. Skip each blocked topic from its
+# blocked id on.
 TAKE = f"""
 WITH waiting AS (
     SELECT id, size, sum(size) OVER (ORDER BY id) AS total
@@ -80,7 +81,7 @@ SELECT topic, count(*), min(id),
 
 
 class Row(msgspec.Struct, frozen=True, gc=False):
-    """A record that waits in the table."""
+    """An unpublished record in the outbox table."""
 
     id: int
     topic: str
@@ -89,8 +90,7 @@ class Row(msgspec.Struct, frozen=True, gc=False):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """How many rows of a topic wait, the first of them, and for how long the oldest has, in
-    seconds."""
+    """A topic's unpublished rows: their count, the first id and the age of the oldest."""
 
     topic: str
     rows: int
@@ -101,7 +101,7 @@ class Waiting(msgspec.Struct, frozen=True):
 def insertion(
     participant: str, topic: str, partition: int | None, records: Sequence[Record]
 ) -> tuple[str, list[Any]]:
-    """The statement that inserts these records in their order, and its parameters."""
+    """Return the statement and parameters that insert these records in order."""
     statement = f"INSERT INTO {TABLE} ({_COLUMNS}) VALUES {', '.join([_ROW] * len(records))}"
     parameters: list[Any] = []
     for record in records:
@@ -112,8 +112,8 @@ def insertion(
     return statement, parameters
 
 
-def read_row(found: Sequence[Any]) -> Row:
-    """A row as `TAKE` returns it."""
-    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = found
+def read_row(columns: Sequence[Any]) -> Row:
+    """Convert a row returned by `TAKE`."""
+    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns
     headers = list(zip(header_keys or (), header_values or (), strict=True))
     return Row(id_, topic, partition, Record(value, key, timestamp_ms, headers))

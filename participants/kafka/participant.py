@@ -1,8 +1,7 @@
-"""Kafka topics as a participant: records that readers see if and only if the transaction commits.
+"""The `Kafka` participant: records that consumers see if and only if the transaction commits.
 
-`docs/kafka.md` tells what a reader sees in each mode and what brokers must be set to. What the
-protocol rests on, transactional ids and EndTxn by whoever knows the decision, is in `ids`,
-`finishing` and `publisher`.
+`docs/kafka.md` describes each mode and the broker settings it needs. The protocol is implemented in
+the `twophase` and `producer` packages.
 """
 
 from __future__ import annotations
@@ -54,21 +53,32 @@ from syncpoint.participants.kafka.work import NOTHING_WRITTEN
 _T = TypeVar("_T")
 
 _of_parents: list[OpenedKafka] = []
-"""What was open when this process was forked. It is never touched again, nor deleted: its sockets
-are the parent's."""
+"""Resource managers inherited through a fork.
+
+They are never used or garbage collected, because their sockets belong to the parent.
+"""
 
 
 class Kafka:
-    """The topics of a Kafka cluster. `name` stands for it in records and messages.
+    """A Kafka cluster as a transaction participant.
 
-    `mode` is how records become part of a transaction: `prepared`, `last_resource` or `outbox`. The
-    last one needs `outbox`, the database that holds the records until they are published.
-    `request_timeout` bounds each request to a broker, in seconds. `max_batch_size` bounds a batch
-    of one partition and `max_request_size` one request, in bytes. The other arguments are the
-    `security_protocol`, `ssl_` and `sasl_` options of `aiokafka`.
+    No connection is made until a coordinator opens the participant.
 
-    Raises `ConfigurationError` for wrong arguments. Nothing is connected before a coordinator opens
-    it.
+    Args:
+        name: The participant's name in the decision log and in messages.
+        bootstrap_servers: `host:port` addresses, as a list or a comma-separated string.
+        mode: How records participate: `prepared`, `last_resource` or `outbox`.
+        outbox: In mode `outbox`, the PostgreSQL participant (or its name) that stores records until
+            they are published.
+        request_timeout: Timeout of each broker request, in seconds.
+        max_batch_size: Maximum size of one partition's batch, in bytes.
+        max_request_size: Maximum size of one request, in bytes.
+        compression_type: `gzip`, `snappy`, `lz4`, `zstd` or None.
+        linger_ms: How long a record waits for others to batch with, unless the commit comes first.
+        **security: aiokafka's `security_protocol`, `ssl_*` and `sasl_*` options.
+
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
@@ -109,16 +119,16 @@ class Kafka:
                 "set mode='outbox'"
             )
         self.outbox = None if outbox is None else Outbox(name, outbox, self._options)
-        """Where records wait, in mode `outbox`."""
+        """The outbox that stores records in mode `outbox`, otherwise None."""
         self._open: OpenedKafka | None = None
         self.blocking = BlockingKafka(self)
-        """The same verbs for synchronous callers."""
+        """The synchronous API."""
 
     @property
     def name(self) -> str:
         return self._name
 
-    # What a transaction sends.
+    # Sending.
 
     def send(
         self,
@@ -129,64 +139,101 @@ class Kafka:
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
     ) -> Coroutine[Any, Any, asyncio.Future[RecordMetadata]]:
-        """Send a record in the running transaction. The first call makes Kafka part of it.
+        """Send a record in the current transaction. The first call enlists Kafka.
 
-        Records of one partition keep the order of the calls. Without `partition` the key chooses
-        it, as in other clients (murmur2). The returned future is done when the record is at the
-        brokers. The vote waits for that, so you need not await the future. Its offset is -1 if an
-        answer was lost.
+        Records for one partition keep the order of the calls. After an invalid argument or
+        `TransactionAborted`, the transaction cannot commit even if the exception is caught.
 
-        Raises `TransactionError` outside a transaction, after the commit has begun, and for a wrong
-        argument, and `TransactionAborted` when nothing more can be sent. After a wrong argument or
-        `TransactionAborted` the transaction cannot commit, even if the exception is caught.
+        Args:
+            topic: The topic name.
+            value: The record value.
+            key: The record key.
+            partition: The partition. By default it is chosen by key, as in other clients (murmur2).
+            timestamp_ms: Milliseconds since the epoch. Defaults to the current time.
+            headers: (name, value) pairs.
+
+        Returns:
+            When awaited, a future that completes once the brokers have acknowledged the record. The
+            commit waits for that, so awaiting the future is optional. Its offset is -1 if a
+            response was lost.
+
+        Raises:
+            TransactionError: No transaction is active, its commit has started, or an argument is
+                invalid.
+            TransactionAborted: The branch has failed and cannot send any more.
         """
         transaction = required(f"{self._name}.send()", blocking=False)
         if self.outbox is not None:
             row = value, key, timestamp_ms, headers
-            asked = self.outbox.send(transaction, topic, partition, row)
+            coroutine = self.outbox.send(transaction, topic, partition, row)
         else:
             record = topic, value, key, partition, timestamp_ms, headers
-            asked = self._have_published(transaction, Publisher.send, *record)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send", asked)
+            coroutine = self._have_published(transaction, Publisher.send, *record)
+        return transaction.hooks.handed_out.verb(f"{self._name}.send", coroutine)
 
     def create_batch(self) -> Batch:
-        """Make an empty batch, to be filled and given to `send_batch`. Raises as `send` does."""
+        """Create an empty batch to fill and pass to `send_batch`.
+
+        Returns:
+            The new batch.
+
+        Raises:
+            TransactionError: No asynchronous transaction is active.
+        """
         required(f"{self._name}.create_batch()", blocking=False)
         return self._new_batch()
 
     def send_batch(
         self, batch: Batch, topic: str, *, partition: int
     ) -> Coroutine[Any, Any, asyncio.Future[RecordMetadata | None]]:
-        """Send a batch in the running transaction. The future has the offset of its first record.
+        """Send a batch in the current transaction.
 
-        The future has None if the batch is empty. Raises the same as `send`.
+        Args:
+            batch: A batch from `create_batch` that has not been sent.
+            topic: The topic name.
+            partition: The partition.
+
+        Returns:
+            When awaited, a future for the metadata of the first record, or for None if the batch is
+            empty.
+
+        Raises:
+            TransactionError: As for `send`.
+            TransactionAborted: As for `send`.
         """
         transaction = required(f"{self._name}.send_batch()", blocking=False)
         if self.outbox is not None:
-            asked = self.outbox.send_batch(transaction, batch, topic, partition)
+            coroutine = self.outbox.send_batch(transaction, batch, topic, partition)
         else:
             record = batch, topic, partition
-            asked = self._have_published(transaction, Publisher.send_batch, *record)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send_batch", asked)
+            coroutine = self._have_published(transaction, Publisher.send_batch, *record)
+        return transaction.hooks.handed_out.verb(f"{self._name}.send_batch", coroutine)
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> Coroutine[Any, Any, None]:
-        """Commit the offsets of a consumer group if and only if the transaction commits.
+        """Commit a consumer group's offsets if and only if the transaction commits.
 
-        `offsets` has the offset to go on from for each `TopicPartition`, or an `OffsetAndMetadata`.
-        `group` is the `AIOKafkaConsumer` that has read the records; it is refused if its partitions
-        have gone to another consumer. The id of a group is taken as well, without that check.
-        Returns when the brokers have the offsets. Raises the same as `send`.
+        Completes when the brokers have acknowledged the offsets.
+
+        Args:
+            offsets: The next offset to consume, or an `OffsetAndMetadata`, for each
+                `TopicPartition`.
+            group: The `AIOKafkaConsumer` that read the records; the offsets are rejected if its
+                partitions have been reassigned. A group id is also accepted, without that check.
+
+        Raises:
+            TransactionError: As for `send`, or the mode is `outbox`.
+            TransactionAborted: As for `send`.
         """
         if self.outbox is not None:
             raise self.outbox.no_offsets("send_offsets()", blocking=False)
         transaction = required(f"{self._name}.send_offsets()", blocking=False)
-        asked = self._have_published(transaction, Publisher.send_offsets, offsets, group)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send_offsets", asked)
+        coroutine = self._have_published(transaction, Publisher.send_offsets, offsets, group)
+        return transaction.hooks.handed_out.verb(f"{self._name}.send_offsets", coroutine)
 
-    # The port.
+    # Participant interface.
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """See `Meets`: the database of an outbox is one of them."""
+        """Find the outbox database among the coordinator's participants. See `Meets`."""
         if self.outbox is None:
             return
         self.outbox.meet(participants)
@@ -196,192 +243,214 @@ class Kafka:
             if set(self.location.servers) & set(other.location.servers):
                 raise ConfigurationError(
                     f"participants {self._name!r} and {other.name!r} are one Kafka cluster, and "
-                    "neither could tell its branches from the other's: name it once"
+                    "their branches could not be told apart: configure it once"
                 )
 
     async def open(self, binding: Binding) -> str:
-        """Connect, check what the mode needs of the brokers, and return the cluster's identity.
+        """Connect and check that the brokers support the mode.
 
-        In mode `outbox` brokers are not needed before a relay sends: nothing is asked of them.
+        In mode `outbox` the brokers are not contacted until a relay sends.
+
+        Args:
+            binding: The decision log and member of the opening coordinator.
+
+        Returns:
+            The identity of the Kafka cluster, or of the outbox.
+
+        Raises:
+            ConfigurationError: The participant is already open, or the brokers are unreachable or
+                unsuitable.
         """
         private.verify()
-        opened = self._open
-        if opened is not None and (opened.process != fork.number or opened.loop.is_closed()):
+        manager = self._open
+        if manager is not None and (manager.process != fork.number or manager.loop.is_closed()):
             await self.close()
         if self._open is not None:
             raise ConfigurationError(
                 f"participant {self._name!r} is open already, for cluster "
                 f"{self._open.binding.cluster!r}: give each coordinator a participant of its own"
             )
-        opened = OpenedKafka(self, binding, Cluster(self._name, self.location), self._options)
-        if self.outbox is not None:  # who only writes rows needs no broker
-            self._open = opened
+        manager = OpenedKafka(self, binding, Cluster(self._name, self.location), self._options)
+        if self.outbox is not None:  # writing outbox rows needs no broker
+            self._open = manager
             return self.outbox.identity
         try:
-            await opened.reach()
+            await manager.reach()
         except KafkaUnavailable as error:
-            await opened.close()
+            await manager.close()
             raise ConfigurationError(
                 f"participant {self._name!r} at {self.location}: {error}"
             ) from error
         except BaseException:
-            await opened.close()
+            await manager.close()
             raise
-        self._open = opened
-        return opened.cluster.identity
+        self._open = manager
+        return manager.cluster.identity
 
     async def close(self) -> None:
-        """Close every connection; open work is rolled back, prepared branches stay prepared."""
-        opened, self._open = self._open, None
-        if opened is None:
+        """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
+        manager, self._open = self._open, None
+        if manager is None:
             return
-        if opened.process != fork.number:
-            _of_parents.append(opened)
-        elif not opened.loop.is_closed():  # else its loop ended without closing the coordinator
-            await opened.close()
+        if manager.process != fork.number:
+            _of_parents.append(manager)
+        elif not manager.loop.is_closed():  # else its loop ended without closing the coordinator
+            await manager.close()
 
     async def prepare(self, xid: Xid) -> Vote:
-        """See `Participant.prepare`. PREPARED when every record and offset is at the brokers."""
-        opened = self._opened()
-        work = opened.by_branch.get(xid.branch)
-        if work is None:
+        """Vote once all records and offsets are acknowledged. See `Participant.prepare`."""
+        manager = self._opened()
+        open_branch = manager.by_branch.get(xid.branch)
+        if open_branch is None:
             reason = f"nothing is open in {self._name} under branch {xid}"
             return Vote(VoteKind.ABORTED, reason=reason)
-        async with work.lock:
-            vote = await work.prepare()
+        async with open_branch.lock:
+            vote = await open_branch.prepare()
             if vote.kind is VoteKind.PREPARED:
-                opened.prepared(work)
+                manager.prepared(open_branch)
             return vote
 
     async def commit(self, branch: Branch) -> Ending:
-        """See `Participant.commit`. Raises `KafkaUnavailable` when it may be repeated soon."""
-        opened = await self._reached()
-        work = opened.by_branch.get(branch.id)
-        if work is not None:
-            async with work.lock:
-                if not work.is_read_only:
+        """Commit a branch. See `Participant.commit`. `KafkaUnavailable` may be retried."""
+        manager = await self._reached()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is not None:
+            async with open_branch.lock:
+                if not open_branch.is_read_only:
                     raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
-                await opened.give_up(work)
+                await manager.give_up(open_branch)
                 return FINISHED
         if branch.token == NOTHING_WRITTEN:
             return FINISHED
-        recent = opened.is_recent(branch.id)
-        ending = await opened.finisher.commit(branch, recent=recent)
+        recent = manager.is_recent(branch.id)
+        ending = await manager.finisher.commit(branch, recent=recent)
         if ending == FINISHED:
-            opened.ended(branch)
+            manager.ended(branch)
         return ending
 
     def prepare_at_once(self, xid: Xid) -> Send | None:
-        """See `Prompt.prepare_at_once`."""
-        opened = self._opened()
-        work = opened.by_branch.get(xid.branch)
-        send = None if work is None else work.prepare_at_once()
-        if work is None or send is None:
+        """Return the fast-path prepare, if available. See `Prompt.prepare_at_once`."""
+        manager = self._opened()
+        open_branch = manager.by_branch.get(xid.branch)
+        send = None if open_branch is None else open_branch.prepare_at_once()
+        if open_branch is None or send is None:
             return None
 
-        def prepare(voted: Callable[[Vote | Exception], None]) -> None:
-            def answered(answer: Vote | Exception) -> None:
-                if isinstance(answer, Vote) and answer.kind is VoteKind.PREPARED:
-                    opened.prepared(work)
-                voted(answer)
+        def prepare(on_vote: Callable[[Vote | Exception], None]) -> None:
+            def on_result(result: Vote | Exception) -> None:
+                if isinstance(result, Vote) and result.kind is VoteKind.PREPARED:
+                    manager.prepared(open_branch)
+                on_vote(result)
 
-            send(answered)
+            send(on_result)
 
         return prepare
 
     def commit_at_once(self, branch: Branch) -> Send | None:
-        """See `Prompt.commit_at_once`."""
-        opened = self._opened()
-        send = opened.finisher.commit_at_once(branch) if opened.is_recent(branch.id) else None
+        """Return the fast-path commit, if available. See `Prompt.commit_at_once`."""
+        manager = self._opened()
+        send = manager.finisher.commit_at_once(branch) if manager.is_recent(branch.id) else None
         if send is None:
             return None
 
-        def commit(ended: Callable[[Ending | None], None]) -> None:
-            def answered(ending: Ending | None) -> None:
+        def commit(on_done: Callable[[Ending | None], None]) -> None:
+            def on_result(ending: Ending | None) -> None:
                 if ending is not None:
-                    opened.ended(branch)
-                ended(ending)
+                    manager.ended(branch)
+                on_done(ending)
 
-            send(answered)
+            send(on_result)
 
         return commit
 
     async def rollback(self, branch: Branch) -> Ending:
-        """See `Participant.rollback`. Raises `KafkaUnavailable` when it may be repeated soon."""
-        opened = await self._reached()
-        work = opened.by_branch.get(branch.id)
-        if work is not None:
-            async with work.lock:
-                await work.publisher.give_up()  # no request of ours may come after the end
-                if not work.publisher.may_be_open:
-                    await opened.give_up(work)
+        """Roll back a branch. See `Participant.rollback`. `KafkaUnavailable` may be retried."""
+        manager = await self._reached()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is not None:
+            async with open_branch.lock:
+                await open_branch.publisher.give_up()  # no Produce may follow the abort
+                if not open_branch.publisher.may_be_open:
+                    await manager.give_up(open_branch)
                     return FINISHED
-                branch = work.branch(self._name)
+                branch = open_branch.branch(self._name)
         if branch.token == NOTHING_WRITTEN:
             return FINISHED
-        ending = await opened.finisher.roll_back(branch)
-        if work is not None:
-            opened.drop(work)
+        ending = await manager.finisher.roll_back(branch)
+        if open_branch is not None:
+            manager.drop(open_branch)
         if ending == FINISHED:
-            opened.ended(branch)
+            manager.ended(branch)
         return ending
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        """See `LastResource.ask`. EndTxn is the decision; the broker puts rivals in order."""
-        opened = await self._reached()
-        work = opened.by_branch.get(branch.id)
-        if work is not None:
+        """Resolve a last resource. See `LastResource.ask`.
+
+        EndTxn is the decision; the broker serializes competing commits and aborts.
+        """
+        manager = await self._reached()
+        open_branch = manager.by_branch.get(branch.id)
+        if open_branch is not None:
             if commit:
                 raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
-            async with work.lock:
-                await opened.give_up(work)
-        verdict = await opened.finisher.ask(branch, commit=commit)
-        opened.ended(branch)
+            async with open_branch.lock:
+                await manager.give_up(open_branch)
+        verdict = await manager.finisher.ask(branch, commit=commit)
+        manager.ended(branch)
         return verdict
 
     async def recover(self) -> Collection[Branch]:
-        """The open branches of our log on all brokers, prepared or not."""
-        opened = await self._reached()
-        voted = opened.ids.held - opened.by_branch.keys()
-        found = await opened.finisher.recover(opened.binding.log)
-        opened.not_open(voted - {each.id for each in found})
-        return found
+        """Return this decision log's open branches on all brokers, prepared or not."""
+        manager = await self._reached()
+        voted_branches = manager.ids.held - manager.by_branch.keys()
+        branches = await manager.finisher.recover(manager.binding.log)
+        manager.not_open(voted_branches - {branch.id for branch in branches})
+        return branches
 
-    # What an operator asks.
+    # Diagnostics.
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """See `Checkable.check`."""
+        """Check the brokers, topics and outbox. See `Checkable.check`."""
         findings = await inspect(self._name, self.location, self.mode, log, settings)
         return findings if self.outbox is None else [*findings, *await self.outbox.check()]
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """See `TellsWaits.waits_of`."""
-        works = [] if self._open is None else self._open.by_branch.values()
-        found = [work.publisher.waits for work in works if work.xid.transaction == transaction]
-        return [f"{self._name} {each}" for each in found if each]
+        """Describe a transaction's unacknowledged sends. See `TellsWaits.waits_of`."""
+        open_branches = [] if self._open is None else self._open.by_branch.values()
+        descriptions = [
+            open_branch.publisher.waits
+            for open_branch in open_branches
+            if open_branch.xid.transaction == transaction
+        ]
+        return [f"{self._name} {description}" for description in descriptions if description]
 
     def role_sql(self) -> str:
-        """See `Checkable.role_sql`: commands for a shell, since Kafka has no SQL."""
+        """Return shell commands that grant the required ACLs. See `Checkable.role_sql`."""
         return role_sql(self._name, self.location)
 
     async def holdings(self, branches: Collection[Branch]) -> Sequence[Holding]:
-        """See `ShowsHoldings.holdings`."""
-        opened = await self._reached()
-        located = [await opened.finisher.located(each) for each in branches]
-        return await holdings_of(self._name, opened.cluster, str(self.location), located)
+        """Describe the branches' state at the brokers. See `ShowsHoldings.holdings`."""
+        manager = await self._reached()
+        located = [await manager.finisher.located(branch) for branch in branches]
+        return await holdings_of(self._name, manager.cluster, str(self.location), located)
 
     def __repr__(self) -> str:
         state = "open" if self._open is not None else "closed"
         return f"<Kafka {self._name!r} {self.location} {self.mode} {state}>"
 
-    # Inside.
+    # Internals.
 
     async def cluster(self) -> Cluster:
-        """The brokers, for what belongs to no transaction. Raises as `send`."""
+        """Return the connected cluster client, for requests outside a transaction.
+
+        Raises:
+            ConfigurationError: The participant is not open, or the brokers are unsuitable.
+            KafkaUnavailable: The brokers are unreachable.
+        """
         return (await self._reached()).cluster
 
     async def _publish(self, topic: str, partition: int | None, record: Record) -> None:
-        """What a relay does with a row of the outbox, in its own transaction; raises as `send`."""
+        """Send an outbox row's record in the relay's transaction. Raises like `send`."""
         transaction = required(f"{self._name}: a relay", blocking=False)
         await self._have_published(transaction, Publisher.send_record, topic, partition, record)
 
@@ -390,17 +459,17 @@ class Kafka:
         return Batch(self._options) if self.outbox is None else self.outbox.create_batch()
 
     async def _have_published(
-        self, transaction: GlobalTransaction, verb: Callable[..., Awaitable[_T]], *arguments: Any
+        self, transaction: GlobalTransaction, method: Callable[..., Awaitable[_T]], *arguments: Any
     ) -> _T:
-        """Have the transaction's publisher do it."""
-        publisher = await (await self._reached()).publisher(transaction)
-        return await verb(publisher, *arguments)
+        """Call `method` on the transaction's producer."""
+        producer = await (await self._reached()).publisher(transaction)
+        return await method(producer, *arguments)
 
     async def _reached(self) -> OpenedKafka:
-        """What is open, once the brokers have answered; they have but in mode outbox."""
-        opened = self._opened()
-        await opened.reach()
-        return opened
+        """Return the resource manager, connecting first if needed (only in mode `outbox`)."""
+        manager = self._opened()
+        await manager.reach()
+        return manager
 
     def _opened(self) -> OpenedKafka:
         if self._open is None:

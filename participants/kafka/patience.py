@@ -1,4 +1,4 @@
-"""How long an exchange is tried again, with pauses that grow."""
+"""Deadline and exponential backoff for retrying a broker request."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ PAUSE_FIRST, PAUSE_MOST = 0.01, 0.25
 
 
 class Patience:
-    """So many seconds from now on."""
+    """Allows retries, with exponential backoff, for `seconds` from its creation."""
 
     __slots__ = ("_clock", "_pause", "_until")
 
@@ -19,11 +19,11 @@ class Patience:
 
     @property
     def left(self) -> float:
-        """Seconds; 0 or less when it is over."""
+        """Seconds until the deadline; zero or negative once it has passed."""
         return self._until - self._clock()
 
     async def pause(self) -> bool:
-        """Before the next attempt, no longer than what is left; False when nothing is left then."""
+        """Sleep before a retry, at most until the deadline. Return whether time remains."""
         await asyncio.sleep(min(self._pause, max(self.left, 0)))
         self._pause = min(self._pause * 2, PAUSE_MOST)
         return self.left > 0

@@ -1,10 +1,10 @@
-"""The private and undocumented names of aiokafka that this package rests on, all of them.
+"""Every use of aiokafka's private or undocumented API.
 
-Of aiokafka we use the handshakes for TLS and SASL of a connection to one broker, and the encoding
-of batches of records. The messages, how they travel and what an answer means are ours. aiokafka
-carries no types: what comes from here is `Any`. `tests/integration/kafka/test_contract.py` checks
-each name against the installed version, so that a release that changes one fails a test and not a
-transaction, and `verify` checks that the names exist when a participant opens.
+This package uses aiokafka for the TLS and SASL handshakes and to encode record batches. It
+implements the requests, their transport and their interpretation itself. aiokafka is untyped, so
+its values are `Any`. An integration test checks each name against the installed version, so that an
+incompatible release fails a test instead of a transaction, and `verify` checks that the names exist
+when a participant opens.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ def verify() -> None:
 
 
 async def connect(host: str, port: int, security: Mapping[str, Any]) -> Any:
-    """A connection that has shaken hands. The caller limits the time.
+    """Connect and authenticate to a broker. The caller applies the timeout.
 
-    Raises `OSError`, `KafkaError`, and whatever the mechanisms of SASL raise.
+    Raises `OSError`, `KafkaError`, or any exception of the SASL mechanism.
     """
     connection = Connection(
         host,
@@ -79,27 +79,27 @@ async def connect(host: str, port: int, security: Mapping[str, Any]) -> Any:
     )
     await connection.connect()
     if not connection.connected():
-        raise ConnectionResetError("it hung up behind its last answer")
+        raise ConnectionResetError("the broker closed the connection after the handshake")
     return connection
 
 
 class Connection(AIOKafkaConnection):  # type: ignore[misc]
-    """One of aiokafka's that keeps for how long the broker lets its user in (KIP-368)."""
+    """An aiokafka connection that records the SASL session lifetime (KIP-368)."""
 
     session_ms = 0
 
     def send(self, request: Any, expect_response: bool = True) -> Awaitable[Any]:
-        answer: Awaitable[Any] = super().send(request, expect_response)
-        return self._heard(answer)
+        pending: Awaitable[Any] = super().send(request, expect_response)
+        return self._heard(pending)
 
-    async def _heard(self, answer: Awaitable[Any]) -> Any:
-        found = await answer
-        self.session_ms = getattr(found, "session_lifetime_ms", 0) or self.session_ms
-        return found
+    async def _heard(self, pending: Awaitable[Any]) -> Any:
+        response = await pending
+        self.session_ms = getattr(response, "session_lifetime_ms", 0) or self.session_ms
+        return response
 
 
 def session_seconds(connection: Any) -> float:
-    """After so long the broker closes the connection when it is used; infinite if it never does."""
+    """Return the SASL session lifetime, after which the broker disconnects, or infinity."""
     milliseconds: int = connection.session_ms
     return milliseconds / 1000 if milliseconds else inf
 
@@ -107,26 +107,26 @@ def session_seconds(connection: Any) -> float:
 def take_over(
     connection: Any, protocol: asyncio.Protocol
 ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
-    """From now on `protocol` has what arrives on a connection that waits for no answer.
+    """Redirect the incoming data of a connection with no pending requests to `protocol`.
 
-    Returns what to write to, and the protocol until now, which has to be told of the end.
+    Returns the transport and the previous protocol, which must be told of `connection_lost`.
     """
     transport = connection._writer.transport
-    before = transport.get_protocol()
+    previous_protocol = transport.get_protocol()
     transport.set_protocol(protocol)
-    return transport, before
+    return transport, previous_protocol
 
 
 def versions(connection: Any) -> Mapping[int, tuple[int, int]]:
-    """What the broker at the other end understands: least and greatest version of each request."""
-    found: Mapping[int, tuple[int, int]] = connection._versions
-    return found
+    """Return the broker's (min, max) version for each API key."""
+    api_versions: Mapping[int, tuple[int, int]] = connection._versions
+    return api_versions
 
 
 def hang_up(connection: Any) -> asyncio.Future[None]:
-    """Close at once; requests under way fail. What is returned is done when the socket is closed.
+    """Abort the connection, and return a future that completes when the socket is closed.
 
-    aiokafka's own `close` first sends what is buffered, which a broker that hangs never takes.
+    aiokafka's `close` alone flushes the write buffer first, which blocks on a hung broker.
     """
     writer = connection._writer
     closed: asyncio.Future[None] = connection.close()
@@ -136,20 +136,20 @@ def hang_up(connection: Any) -> asyncio.Future[None]:
 
 
 def code_of(error: BaseException) -> int | None:
-    """The broker's error code that an exception of aiokafka stands for, if any."""
+    """Return the broker error code of an aiokafka exception, if it has one."""
     code = getattr(error, "errno", None)
     return code if isinstance(error, KafkaError) and isinstance(code, int) else None
 
 
 def can_compress(kind: str) -> bool:
-    """Whether the library for that compression type of records is there."""
+    """Return whether the library for a compression type is installed."""
     return bool(getattr(codec, f"has_{kind}")())
 
 
 def membership_of(consumer: Any) -> tuple[str, int, str, str | None] | None:
-    """Group, generation, member and instance of an `AIOKafkaConsumer`; None without a group.
+    """Return an `AIOKafkaConsumer`'s (group, generation, member, instance), or None if no group.
 
-    A consumer that was given its partitions by hand is a member of no generation: -1 and ''.
+    A consumer with manually assigned partitions has generation -1 and member ''.
     """
     group, coordinator = consumer._group_id, consumer._coordinator
     if group is None or coordinator is None:

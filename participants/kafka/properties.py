@@ -1,4 +1,4 @@
-"""What an embedded broker is configured with: `server.properties`, its ports, its cluster's id."""
+"""Configuration of embedded brokers: `server.properties`, ports and the cluster id."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from collections.abc import Sequence
 import msgspec
 
 FOR_EVER_MS = 2_147_483_647
-"""The `transaction.max.timeout.ms` of mode `prepared`; the stock setting is 900000."""
+"""The `transaction.max.timeout.ms` that mode `prepared` needs. Kafka's default is 900000."""
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A node id, the port that it serves, and the port on which controllers meet."""
+    """A broker's node id, client port and controller port."""
 
     number: int
     port: int
     controller_port: int
 
 
-def server_properties(place: Place, places: Sequence[Place]) -> dict[str, str]:
-    """What every broker is given: a cluster of this size that starts fast and uses little."""
-    broker, controller = f"127.0.0.1:{place.port}", f"127.0.0.1:{place.controller_port}"
-    voters = ",".join(f"{each.number}@127.0.0.1:{each.controller_port}" for each in places)
-    replicas, in_sync = (3, 2) if len(places) >= 3 else (1, 1)
+def server_properties(node: Place, nodes: Sequence[Place]) -> dict[str, str]:
+    """Return one broker's settings, tuned for fast startup and a small footprint."""
+    broker, controller = f"127.0.0.1:{node.port}", f"127.0.0.1:{node.controller_port}"
+    voters = ",".join(f"{voter.number}@127.0.0.1:{voter.controller_port}" for voter in nodes)
+    replicas, in_sync = (3, 2) if len(nodes) >= 3 else (1, 1)
     return {
         "process.roles": "broker,controller",
-        "node.id": str(place.number),
+        "node.id": str(node.number),
         "listeners": f"BROKER://{broker},CONTROLLER://{controller}",
         "listener.security.protocol.map": "BROKER:PLAINTEXT,CONTROLLER:PLAINTEXT",
         "inter.broker.listener.name": "BROKER",
@@ -51,5 +51,5 @@ def server_properties(place: Place, places: Sequence[Place]) -> dict[str, str]:
 
 
 def new_cluster_id() -> str:
-    """Kafka's tools take one that begins with a dash for an option."""
+    """Generate a cluster id. It never starts with a dash, which Kafka's tools read as an option."""
     return "k" + base64.urlsafe_b64encode(secrets.token_bytes(16)).decode().rstrip("=")[1:]

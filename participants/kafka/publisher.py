@@ -1,9 +1,9 @@
-"""A small sender for one branch, on the connections that all branches share.
+"""Lightweight producer for one branch, over the connections that all branches share.
 
-A producer of `aiokafka` for every branch would spend half of the time on connections and metadata.
-Here the requests of a transaction are plain ones: InitProducerId once when the branch begins, while
-its caller still works; AddPartitionsToTxn before the first record of a partition; Produce; and
-never EndTxn, which is for whoever knows the decision. Their meanings are those of KIP-98.
+An aiokafka producer per branch would spend half its time on connections and metadata. This one
+sends the KIP-98 requests directly: InitProducerId once, while the caller is still working;
+AddPartitionsToTxn before a partition's first record; and Produce. It never sends EndTxn, which is
+left to the process that knows the decision.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from syncpoint.participants.kafka.rounds import Rounds
 _T = TypeVar("_T")
 
 WAITING_BATCHES_MAX = 16
-"""So many of a partition wait before `send` waits too."""
+"""Number of queued batches in a partition at which `send` blocks."""
 
 COMMIT_BEGAN = "send after the commit began: finish every send before the function returns"
 STILL_SENDING = (
@@ -45,14 +45,15 @@ STILL_SENDING = (
 )
 
 TRANSACTION_HEADER = "syncpoint-transaction"
-"""On every record that is sent by itself: by which transaction, for whoever traces it back."""
+"""Header with the transaction id, added for tracing to each record not sent in a batch."""
 
 
 class Publisher:
-    """The records of one branch on their way to the brokers.
+    """Sends the records and offsets of one branch.
 
-    Made when the branch begins, on its event loop; see `OpenBranch` for the arguments. After the
-    first failure nothing more is sent, and the vote is no: also when what was raised was swallowed.
+    Created on the event loop when the branch starts; see `ProducerState` for the arguments. After
+    the first failure nothing more is sent and the branch votes no, even if the caller caught the
+    exception.
     """
 
     def __init__(
@@ -76,18 +77,20 @@ class Publisher:
 
     @property
     def may_be_open(self) -> bool:
-        """A request that begins the transaction at the broker may have arrived there."""
+        """True once a request that opens the transaction may have reached the broker."""
         return self._course.may_be_open
 
     @property
     def waits(self) -> str:
-        """What brokers have not answered, as the end of a sentence; empty if that is nothing."""
-        lanes = [lane for lane in self._course.lanes.values() if lane.parcels]
-        if lanes:
-            count = sum(each.batch.record_count() for lane in lanes for each in lane.parcels)
-            told = f"had not written {count} records to {', '.join(map(str, lanes))}"
-            return ": ".join(filter(None, (told, self._course.cluster.silence)))
-        return "had not taken what was sent" if self._calls else ""
+        """A phrase about unacknowledged sends for timeout messages, or "" if there are none."""
+        queues = [queue for queue in self._course.lanes.values() if queue.parcels]
+        if queues:
+            count = sum(
+                pending.batch.record_count() for queue in queues for pending in queue.parcels
+            )
+            summary = f"had not written {count} records to {', '.join(map(str, queues))}"
+            return ": ".join(filter(None, (summary, self._course.cluster.silence)))
+        return "had not acknowledged a send" if self._calls else ""
 
     async def send(
         self,
@@ -98,18 +101,18 @@ class Publisher:
         timestamp_ms: object,
         headers: object,
     ) -> asyncio.Future[RecordMetadata]:
-        """Take a record; the future is settled when it is written, or the branch has failed.
+        """Queue a record. The future completes when it is written or the branch fails.
 
-        Raises `TransactionError` for an argument that is wrong and when the commit has begun,
+        Raises `TransactionError` for an invalid argument or once the commit has started, and
         `TransactionAborted` if the branch has failed.
         """
 
         async def take() -> asyncio.Future[RecordMetadata]:
             name = checked_topic(topic)
             chosen = None if partition is None else checked_partition(partition)
-            size_max = self._options.max_request_size
+            max_size = self._options.max_request_size
             own = self._own_headers
-            record = checked_record(value, key, timestamp_ms, headers, size_max, own)
+            record = checked_record(value, key, timestamp_ms, headers, max_size, own)
             return await self._take(name, chosen, record)
 
         return await self._call(take)
@@ -117,15 +120,15 @@ class Publisher:
     async def send_record(
         self, topic: str, partition: int | None, record: Record
     ) -> asyncio.Future[RecordMetadata]:
-        """The same for what is checked already."""
+        """Like `send`, for a record that is already validated."""
         return await self._call(lambda: self._take(topic, partition, record))
 
     async def send_batch(
         self, batch: object, topic: object, partition: object
     ) -> asyncio.Future[RecordMetadata | None]:
-        """Take a batch made by `Kafka.create_batch()`; the offset is that of its first record.
+        """Queue a batch from `Kafka.create_batch()`. The future has its first record's offset.
 
-        An empty batch is not sent, and its result is None. Raises as `send`.
+        An empty batch is not sent, and its result is None. Raises like `send`.
         """
 
         async def take() -> asyncio.Future[RecordMetadata | None]:
@@ -134,62 +137,62 @@ class Publisher:
                     "batch is not from create_batch(): create one with it, fill it and send it"
                 )
             name, chosen = checked_topic(topic), checked_partition(partition)
-            lane = await self._lane(name, chosen, None)
+            queue = await self._lane(name, chosen, None)
             batch.give_away()
             if not batch.record_count():
                 empty: asyncio.Future[RecordMetadata | None]
                 empty = asyncio.get_running_loop().create_future()
                 empty.set_result(None)
                 return empty
-            future = lane.append_batch(batch)
+            future = queue.append_batch(batch)
             self._rounds.wait(is_full=True)
             return future
 
         return await self._call(take)
 
     async def send_offsets(self, offsets: object, group: object) -> None:
-        """Commit a consumer group's offsets with the transaction; returns once they are taken.
+        """Add a consumer group's offsets to the transaction and wait for the acknowledgment.
 
-        `group` is the id of a group, or an `AIOKafkaConsumer` that is a member of it; then the
-        broker refuses offsets of one that is a member no more. Raises as `send`.
+        `group` is a group id or an `AIOKafkaConsumer`. For a consumer, the broker rejects the
+        offsets if it is no longer a member. Raises like `send`.
         """
 
         async def take() -> None:
-            wanted, checked = checked_offsets(offsets), Group.of(group)
-            if wanted:
+            validated, membership = checked_offsets(offsets), Group.of(group)
+            if validated:
                 self._rounds.begin()
-                await self._offsets.commit(wanted, checked)
+                await self._offsets.commit(validated, membership)
 
         await self._call(take)
 
     async def seal(self) -> None:
-        """Take no more sends, and transmit what waits; `token` tells how it went."""
+        """Reject further sends and flush the queued records. `token` then reports the result."""
         sealed = asyncio.Event()
         self.when_sealed(sealed.set)
         await sealed.wait()
 
-    def when_sealed(self, done: Callable[[], object]) -> None:
-        """The same for a callback, which is called later, in the context of the caller."""
+    def when_sealed(self, callback: Callable[[], object]) -> None:
+        """Callback form of `seal`. `callback` runs later, in the caller's context."""
         self._sealed = True
         if self._calls:
             self._course.fail(TransactionAborted(STILL_SENDING))
-        self._rounds.when_done(done)
+        self._rounds.when_done(callback)
 
     def token(self) -> BranchToken | None:
-        """Of what was written, None when nothing was sent.
+        """Return the token for the vote, or None if nothing was sent.
 
-        Raises `TransactionAborted` if anything was not taken.
+        Raises `TransactionAborted` if any send failed.
         """
         self._course.raise_failure()
         return self.token_so_far
 
     @property
     def token_so_far(self) -> BranchToken | None:
-        """The same of a branch that may have failed: where it is open, if it may be."""
+        """The token so far, even if the branch has failed. None if no transaction can be open."""
         if not self._course.may_be_open:
             return None
         producer = self._course.producer
-        assert producer is not None, "nothing is sent without one"
+        assert producer is not None, "nothing is sent without a producer"
         name = self._course.transactional_id
         return BranchToken(
             producer.producer_id,
@@ -200,19 +203,19 @@ class Publisher:
         )
 
     async def give_up(self) -> None:
-        """Stop sending and settle every future; nothing is ended at the broker."""
+        """Stop sending and fail all pending futures. Does not abort the Kafka transaction."""
         self._sealed = True
         self._course.fail(TransactionAborted("the transaction ended before this was written"))
         await self._rounds.stop()
 
-    async def _call(self, take: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Run one send. Whatever goes wrong in it, the branch cannot commit without its records."""
+    async def _call(self, operation: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Run one send. Any exception fails the branch, which must not commit without it."""
         if self._sealed:
             raise TransactionError(COMMIT_BEGAN)
         self._course.raise_failure()
         self._calls += 1
         try:
-            return await take()
+            return await operation()
         except TransactionAborted as error:
             self._course.fail(error)
             raise
@@ -228,16 +231,16 @@ class Publisher:
     async def _take(
         self, topic: str, partition: int | None, record: Record
     ) -> asyncio.Future[RecordMetadata]:
-        lane = await self._lane(topic, partition, record.key)
-        future = lane.append(record, self._options)
-        is_full = len(lane.parcels) > 1
+        queue = await self._lane(topic, partition, record.key)
+        future = queue.append(record, self._options)
+        is_full = len(queue.parcels) > 1
         if is_full:
             self._keyless.pop(topic, None)  # the next batch may go to another partition
         self._rounds.wait(is_full=is_full)
         return future
 
     async def _lane(self, topic: str, partition: int | None, key: bytes | None) -> Lane:
-        """Where a record goes, once there is room and if nothing has ended meanwhile."""
+        """Return a record's queue once it has capacity. Raises if failed or sealed."""
         partitions = await self._partitions(topic)
         if partition is None:
             partition = self._choose(topic, key, partitions)
@@ -246,18 +249,18 @@ class Publisher:
                 f"topic {topic} has no partition {partition}: it has {len(partitions)}, counted "
                 "from 0"
             )
-        lane = self._rounds.lane(topic, partition)
-        while len(lane.parcels) >= WAITING_BATCHES_MAX:
-            await asyncio.wait({lane.parcels[0].settled})
+        queue = self._rounds.lane(topic, partition)
+        while len(queue.parcels) >= WAITING_BATCHES_MAX:
+            await asyncio.wait({queue.parcels[0].settled})
         self._course.raise_failure()
         if self._sealed:
             raise TransactionError(COMMIT_BEGAN)
-        return lane
+        return queue
 
     async def _partitions(self, topic: str) -> Sequence[int]:
-        at_hand = self._course.cluster.partitions_at_hand(topic)
-        if at_hand is not None:
-            return at_hand
+        cached = self._course.cluster.partitions_at_hand(topic)
+        if cached is not None:
+            return cached
         try:
             async with asyncio.timeout(self._course.seconds_left):
                 return await self._course.cluster.partitions_of(topic)
@@ -267,12 +270,16 @@ class Publisher:
             raise TransactionAborted(str(error), retryable=True) from error
 
     def _choose(self, topic: str, key: bytes | None, partitions: Sequence[int]) -> int:
-        """By the key as other clients do (murmur2); without one the same until a batch is full."""
+        """Partition by key (murmur2); without a key, keep one partition until a batch fills."""
         if key is not None:
             return partition_of(key, partitions)
         chosen = self._keyless.get(topic)
         if chosen is None or chosen not in partitions:
             cluster = self._course.cluster
-            led = [each for each in partitions if cluster.leader(topic, each) is not None]
-            chosen = self._keyless[topic] = partition_of(None, led or partitions)
+            available = [
+                partition
+                for partition in partitions
+                if cluster.leader(topic, partition) is not None
+            ]
+            chosen = self._keyless[topic] = partition_of(None, available or partitions)
         return chosen

@@ -1,7 +1,7 @@
-"""The records that a branch sends: their arguments checked, and the batches that they travel in.
+"""Validate records and build record batches. No I/O.
 
-Nothing here talks to a broker. A record is checked before anything of it is taken, and what is
-refused is named with the fix; keys and values are never quoted.
+A record is validated before any of it is queued. Errors name the argument and the fix, and never
+quote keys or values.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Headers = Sequence[tuple[str, bytes | None]]
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _BYTES = (bytes, bytearray, memoryview)
 _CODECS = {None: 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
-"""The compression types of a record batch, by their numbers in Kafka's protocol."""
+"""Kafka's protocol code for each compression type."""
 
 _estimate = private.DefaultRecordBatchBuilder.estimate_size_in_bytes
 _partition = private.DefaultPartitioner()
@@ -32,11 +32,14 @@ LINGER_MS_MAX = 60_000
 
 
 class Options(msgspec.Struct, frozen=True):
-    """How records are gathered into batches and requests; sizes are in bytes.
+    """Batching options. Sizes are in bytes.
 
-    `max_batch_size` bounds what is gathered for a partition, `max_request_size` a single record and
-    a request, `linger_ms` is how long a record waits for others, unless the commit comes first.
-    `replication_seconds` is how long a broker waits for all replicas in sync before it says no.
+    Attributes:
+        max_batch_size: Limit for one partition's batch.
+        max_request_size: Limit for a single record and for a request.
+        compression_type: Name of the compression codec, or None.
+        linger_ms: How long a record waits for others, unless the commit comes first.
+        replication_seconds: How long a broker waits for the in-sync replicas before it fails.
     """
 
     max_batch_size: int = 16_384
@@ -50,12 +53,12 @@ class Options(msgspec.Struct, frozen=True):
         return _CODECS[self.compression_type]
 
     def check(self, name: str) -> Options:
-        """These options, or `ConfigurationError` naming the one that is wrong."""
-        for what in ("max_batch_size", "max_request_size"):
-            size = getattr(self, what)
+        """Return these options, or raise `ConfigurationError` naming the invalid one."""
+        for option in ("max_batch_size", "max_request_size"):
+            size = getattr(self, option)
             if not _is_int(size) or not 1 <= size <= INT32_MAX:
                 raise ConfigurationError(
-                    f"participant {name!r}: {what} is a number of bytes up to {INT32_MAX}, "
+                    f"participant {name!r}: {option} must be a number of bytes up to {INT32_MAX}, "
                     f"not {size!r}"
                 )
         if self.max_batch_size > self.max_request_size:
@@ -66,25 +69,25 @@ class Options(msgspec.Struct, frozen=True):
         linger = self.linger_ms
         if not isinstance(linger, int | float) or not 0 <= linger <= LINGER_MS_MAX:
             raise ConfigurationError(
-                f"participant {name!r}: linger_ms is a number of milliseconds up to "
+                f"participant {name!r}: linger_ms must be a number of milliseconds up to "
                 f"{LINGER_MS_MAX}, not {linger!r}"
             )
         kinds = ", ".join(kind for kind in _CODECS if kind)
         if self.compression_type not in _CODECS:
             raise ConfigurationError(
-                f"participant {name!r}: compression_type is {self.compression_type!r}: it is None "
-                f"or one of {kinds}"
+                f"participant {name!r}: compression_type is {self.compression_type!r}: expected "
+                f"None or one of {kinds}"
             )
         if self.compression_type and not private.can_compress(self.compression_type):
             raise ConfigurationError(
-                f"participant {name!r}: nothing here can compress with {self.compression_type}: "
-                f"pip install 'aiokafka[{self.compression_type}]'"
+                f"participant {name!r}: the library for {self.compression_type} compression is "
+                f"not installed: pip install 'aiokafka[{self.compression_type}]'"
             )
         return self
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """What a record holds; its arguments are right."""
+    """A validated record."""
 
     value: bytes | None
     key: bytes | None
@@ -97,12 +100,12 @@ def checked_record(
     key: object,
     timestamp_ms: object,
     headers: object,
-    size_max: int,
+    max_size: int,
     own_headers: Iterable[tuple[str, bytes]] = (),
 ) -> Record:
-    """The record that these make; raises `TransactionError` naming the argument that is wrong.
+    """Build a record, or raise `TransactionError` naming the invalid argument.
 
-    `own_headers` stand behind those of the caller.
+    `own_headers` are appended after the caller's headers.
     """
     record = Record(
         _checked_bytes("value", value),
@@ -111,20 +114,20 @@ def checked_record(
         [*_checked_headers(headers), *own_headers],
     )
     if record.value is None and record.key is None:
-        raise TransactionError("a record has a value, a key, or both: here both are None")
+        raise TransactionError("a record needs a value, a key, or both, but both are None")
     size = _estimate(record.key, record.value, record.headers)
-    if size > size_max:
+    if size > max_size:
         raise TransactionError(
-            f"a record has {size} bytes, and max_request_size allows {size_max}: make it smaller, "
+            f"a record has {size} bytes, and max_request_size allows {max_size}: make it smaller, "
             "or raise max_request_size and the topic's max.message.bytes"
         )
     return record
 
 
 def checked_topic(topic: object) -> str:
-    """The name, or `TransactionError`. The rules are those of Kafka's own `Topic.validate`."""
+    """Return a topic name that passes Kafka's `Topic.validate`, or raise `TransactionError`."""
     if not isinstance(topic, str):
-        raise TransactionError(f"topic is a str, not {_kind(topic)}")
+        raise TransactionError(f"topic must be a str, not {_kind(topic)}")
     if not _TOPIC.fullmatch(topic) or topic in (".", ".."):
         raise TransactionError(
             f"topic is {topic!r:.300}: a name has 1 to 249 letters, digits, dots, '_' and '-'"
@@ -134,31 +137,31 @@ def checked_topic(topic: object) -> str:
 
 def checked_partition(partition: object) -> int:
     if not isinstance(partition, int) or isinstance(partition, bool):
-        raise TransactionError(f"partition is an int, not {_kind(partition)}")
+        raise TransactionError(f"partition must be an int, not {_kind(partition)}")
     if not 0 <= partition <= INT32_MAX:
         raise TransactionError(f"partition is {partition}: partitions are counted from 0")
     return partition
 
 
 def partition_of(key: bytes | None, partitions: Sequence[int]) -> int:
-    """Where other clients put that key too (murmur2); any of these for no key."""
+    """Return the key's partition as other clients compute it (murmur2), or a random one if None."""
     return int(_partition(key, sorted(partitions), list(partitions)))
 
 
-def _checked_bytes(what: str, value: object) -> bytes | None:
+def _checked_bytes(argument: str, value: object) -> bytes | None:
     if value is None or isinstance(value, _BYTES):
         return None if value is None else bytes(value)
-    raise TransactionError(f"{what} is bytes or None, not {_kind(value)}: encode it first")
+    raise TransactionError(f"{argument} must be bytes or None, not {_kind(value)}: encode it first")
 
 
 def _checked_timestamp(timestamp_ms: object) -> int | None:
     if timestamp_ms is None:
         return None
-    what = "timestamp_ms is an int of milliseconds since the epoch, or None"
+    expected = "timestamp_ms must be an int of milliseconds since the epoch, or None"
     if not isinstance(timestamp_ms, int) or isinstance(timestamp_ms, bool):
-        raise TransactionError(f"{what}, not {_kind(timestamp_ms)}")
+        raise TransactionError(f"{expected}, not {_kind(timestamp_ms)}")
     if not 0 <= timestamp_ms <= INT64_MAX:
-        raise TransactionError(f"{what}, not {timestamp_ms}")
+        raise TransactionError(f"{expected}, not {timestamp_ms}")
     return timestamp_ms
 
 
@@ -166,43 +169,51 @@ def _checked_headers(headers: object) -> list[tuple[str, bytes | None]]:
     if headers is None:
         return []
     if not isinstance(headers, list | tuple):
-        raise TransactionError(f"headers is a list of (str, bytes) pairs, not {_kind(headers)}")
+        raise TransactionError(
+            f"headers must be a list of (str, bytes) pairs, not {_kind(headers)}"
+        )
     checked: list[tuple[str, bytes | None]] = []
     for header in headers:
         if not isinstance(header, list | tuple) or len(header) != 2:
-            raise TransactionError(f"headers holds (str, bytes) pairs, not {_kind(header)}")
+            raise TransactionError(f"headers must contain (str, bytes) pairs, not {_kind(header)}")
         key, value = header
         if not isinstance(key, str):
-            raise TransactionError(f"the key of a header is a str, not {_kind(key)}")
+            raise TransactionError(f"the key of a header must be a str, not {_kind(key)}")
         checked.append((key, _checked_bytes(f"the value of header {key!r}", value)))
     return checked
 
 
 def checked_offsets(offsets: object) -> dict[TopicPartition, tuple[int, str]]:
-    """The offsets to commit, each with its metadata; given is an int, or an OffsetAndMetadata."""
+    """Normalize offsets, given as ints or `OffsetAndMetadata`, to (offset, metadata) pairs."""
     if not isinstance(offsets, Mapping):
-        raise TransactionError(f"offsets is a dict by TopicPartition, not {_kind(offsets)}")
+        raise TransactionError(
+            f"offsets must be a dict keyed by TopicPartition, not {_kind(offsets)}"
+        )
     checked: dict[TopicPartition, tuple[int, str]] = {}
     for partition, given in offsets.items():
         if not isinstance(partition, tuple) or len(partition) != 2:
             raise TransactionError(
-                f"the keys of offsets are TopicPartition(topic, partition), not {_kind(partition)}"
+                "the keys of offsets must be TopicPartition(topic, partition), not "
+                f"{_kind(partition)}"
             )
-        where = TopicPartition(checked_topic(partition[0]), checked_partition(partition[1]))
+        topic_partition = TopicPartition(
+            checked_topic(partition[0]), checked_partition(partition[1])
+        )
         offset, metadata = given if isinstance(given, tuple) and len(given) == 2 else (given, "")
         if not _is_int(offset) or offset < 0 or not isinstance(metadata, str):
             raise TransactionError(
-                f"the offset of {where.topic}[{where.partition}] is an int from 0 or an "
+                f"the offset of {topic_partition.topic}[{topic_partition.partition}] must "
+                "be a non-negative int or an "
                 f"OffsetAndMetadata, not {offset if _is_int(offset) else _kind(given)}"
             )
-        checked[where] = offset, metadata
+        checked[topic_partition] = offset, metadata
     return checked
 
 
 class Batch:
-    """Records for one partition that are written together, as `aiokafka`'s `BatchBuilder`.
+    """Records that are written to one partition together, like aiokafka's `BatchBuilder`.
 
-    Made by `Kafka.create_batch()` and given away once, to `Kafka.send_batch()`.
+    Create one with `Kafka.create_batch()` and pass it to `Kafka.send_batch()` once.
     """
 
     def __init__(self, options: Options) -> None:
@@ -228,16 +239,26 @@ class Batch:
         value: bytes | None = None,
         headers: Headers | None = None,
     ) -> Any:
-        """Add a record; `timestamp` is in milliseconds since the epoch.
+        """Add a record to the batch.
 
-        Returns None if the batch is closed, or has no room, which closes it; the first record
-        always has room. Raises `TransactionError` naming an argument that is wrong.
+        Args:
+            timestamp: Milliseconds since the epoch. Defaults to the current time.
+            key: The record key.
+            value: The record value.
+            headers: (name, value) pairs.
+
+        Returns:
+            The record's metadata, or None if the batch is closed or full. A full batch is closed.
+            The first record always fits.
+
+        Raises:
+            TransactionError: An argument is invalid.
         """
         record = checked_record(value, key, timestamp, headers, self._size_max)
         return self.append_record(record)
 
     def append_record(self, record: Record) -> Any:
-        """The same for a record that is checked already."""
+        """Like `append`, for a record that is already validated."""
         if self._closed:
             return None
         appended = self._builder.append(
@@ -254,28 +275,43 @@ class Batch:
         return appended
 
     def close(self) -> None:
-        """Take no more records."""
+        """Stop accepting records."""
         self._closed = True
 
     def closed(self) -> bool:
+        """Return whether the batch has stopped accepting records."""
         return self._closed
 
     def size(self) -> int:
-        """In bytes, before compression."""
+        """Return the size in bytes, before compression."""
         return int(self._builder.size())
 
     def record_count(self) -> int:
+        """Return the number of records in the batch."""
         return self._count
 
     def give_away(self) -> None:
-        """It is to be sent now; raises `TransactionError` if it was given away before."""
+        """Close the batch and mark it as sent.
+
+        Raises:
+            TransactionError: The batch was already sent.
+        """
         if self._is_given:
             raise TransactionError("the batch was sent before: make another with create_batch()")
         self._is_given = True
         self._closed = True
 
     def build(self, producer_id: int, epoch: int, sequence: int) -> bytes:
-        """The bytes for the wire; once, after which it can only be thrown away."""
+        """Encode the batch for the wire. It cannot be used afterwards.
+
+        Args:
+            producer_id: The transaction's producer id.
+            epoch: The producer epoch.
+            sequence: Sequence number of the first record.
+
+        Returns:
+            The encoded record batch.
+        """
         self._closed = True
         self._builder.set_producer_state(producer_id, epoch, sequence)
         return bytes(self._builder.build())

@@ -1,12 +1,11 @@
-"""The relay: publishes what waits in the outbox, in order, and exactly once for readers of
-committed records.
+"""The outbox relay: publishes rows in order, exactly once for `read_committed` consumers.
 
-A round is a transaction like any other: the first rows are deleted in their database, their records
-are sent, and both are committed or neither is. Kafka's own commit is the decision, which brokers
-with stock settings can do. Whoever is killed in the middle of it, a sweep finishes the round.
+Each round is an ordinary transaction that deletes the first rows and sends their records
+atomically. Kafka is its last resource, which works with default broker settings. If the relay is
+killed mid-round, the recovery sweep finishes the transaction.
 
-Several relays may run: the rows of a participant are published by one at a time, and another takes
-over when that one has gone.
+Several relays may run. Only one at a time publishes a participant's rows, and another takes over
+when it stops.
 """
 
 from __future__ import annotations
@@ -56,9 +55,9 @@ _NOT_ABOUT_RECORDS = (
 
 
 class Held(msgspec.Struct):
-    """A topic whose rows wait from `id` on, since that one cannot be published.
+    """A topic that is blocked from row `id` on, because that row cannot be published.
 
-    It is tried again at `until`, on the loop's clock in seconds, after pauses that double.
+    The row is retried at `retry_at` (event loop time), with exponential backoff.
     """
 
     id: int
@@ -69,15 +68,19 @@ class Held(msgspec.Struct):
 
 
 class Relay:
-    """Publishes the outbox of `events`, a participant of `coordinator` in mode `outbox`.
+    """Publishes the records in a Kafka participant's outbox.
 
-    The coordinator is open while the relay runs. `rows_max` bounds the records of one transaction.
-    `progress` is called after each transaction, with the number of records that it published.
+    A row that cannot be published blocks the later rows of its topic, to preserve their order, but
+    no other topic. It is logged with the fix and retried.
 
-    A row that cannot be published holds up later rows of its topic, so that their order is kept,
-    and no other topic. It is logged with the fix, and tried again.
+    Args:
+        coordinator: The coordinator, which must be open while the relay runs.
+        events: A Kafka participant of `coordinator`, in mode `outbox`.
+        rows_max: Maximum number of records per transaction.
+        progress: Called after each transaction with the number of records it published.
 
-    Raises `ConfigurationError` for a participant in another mode.
+    Raises:
+        ConfigurationError: An argument is invalid, or the participant is in another mode.
     """
 
     def __init__(
@@ -98,7 +101,7 @@ class Relay:
                 "Coordinator(participants=[...])"
             )
         if not isinstance(rows_max, int) or rows_max < 1:
-            raise ConfigurationError(f"rows_max is {rows_max!r}: give a number of rows, from 1 on")
+            raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
         self._coordinator = coordinator
         self._events = events
         self._outbox = events.outbox
@@ -106,21 +109,24 @@ class Relay:
         self._progress = progress
         self._held: dict[str, Held] = {}
         self._due: set[str] = set()
-        """The topics of those that the present round tries again."""
+        """The blocked topics that the current round retries."""
 
     @property
     def held(self) -> Mapping[int, str]:
-        """The rows that could not be published at the last try, by id, with the reasons."""
-        return {held.id: held.why for held in self._held.values()}
+        """The reason, by row id, for each row whose last attempt failed."""
+        return {blocked.id: blocked.why for blocked in self._held.values()}
 
     async def run(self) -> NoReturn:
-        """Publish until cancelled. A round that is being committed then still ends.
+        """Publish until cancelled. A round whose commit has started still finishes.
 
-        A failure is logged, and the round is tried again with pauses that grow to some seconds.
-        While there are no rows the table is read every half a second.
+        Failures are logged and retried, with a backoff of up to a few seconds. An empty table is
+        polled every half second.
+
+        Raises:
+            TransactionError: The coordinator is closed.
         """
         self._coordinator.engine()
-        pause, failures = PAUSE_FIRST, 0
+        delay, failures = PAUSE_FIRST, 0
         while True:
             try:
                 published = await self.once()
@@ -128,27 +134,33 @@ class Relay:
             except Exception as error:
                 published, failures = 0, failures + 1
                 self._complain(error, failures)
-            pause = PAUSE_FIRST if published else min(2 * pause, PAUSE_MOST)
-            await asyncio.sleep(pause * min(1 + failures, 10))
+            delay = PAUSE_FIRST if published else min(2 * delay, PAUSE_MOST)
+            await asyncio.sleep(delay * min(1 + failures, 10))
 
     async def once(self) -> int:
-        """Publish all rows that wait, and return their number.
+        """Publish all pending rows.
 
-        Nothing is published while another relay works. Rows that cannot be published stay, with
-        those behind them: see `held`. Raises `TransactionError`, or the exception of the database,
-        when it cannot go on; what was published before stays published.
+        Nothing is published while another relay is active. Rows that cannot be published remain,
+        with the later rows of their topics; see `held`.
+
+        Returns:
+            The number of rows published.
+
+        Raises:
+            TransactionError: A round failed. Database errors also propagate. Earlier rounds stay
+                published.
         """
         published, rows_max = 0, self._rows_max
         while True:
             rows: list[Row] = []
             try:
                 await self._round(rows, rows_max)
-            except _Refused as refused:
-                self._hold(refused.row, refused.why)
+            except _Refused as rejected:
+                self._hold(rejected.row, rejected.why)
             except TransactionError as error:
                 if not rows or not _is_about_records(error):
                     raise
-                # One of them it was: fewer at a time tell which.
+                # One of the rows caused the failure: bisect to find it.
                 if len(rows) == 1:
                     self._hold(rows[0], one_line(error))
                     rows_max = self._rows_max
@@ -164,7 +176,7 @@ class Relay:
                     self._progress(len(rows))
 
     async def _round(self, rows: list[Row], rows_max: int) -> None:
-        """Publish the first rows that are not held, and fill them in."""
+        """Publish the first unblocked rows in one transaction, appending them to `rows`."""
         self._due = set()
         async with self._coordinator.transaction(propagation="requires_new"):
             rows += await self._take(rows_max)
@@ -172,7 +184,7 @@ class Relay:
                 try:
                     await self._send(row)
                 except TransactionAborted:
-                    raise  # for any of the rows so far
+                    raise  # any row so far may be the cause
                 except TransactionError as error:
                     if not _is_about_records(error):
                         raise
@@ -186,66 +198,70 @@ class Relay:
         await self._events._publish(row.topic, row.partition, row.record)
 
     async def _take(self, rows_max: int) -> list[Row]:
-        """Delete the first rows and return them in order; none while another relay is at work."""
+        """Delete the first rows and return them in order, or none if another relay has the lock."""
         name = self._events.name
         connection = await self._outbox.database.connection()
         with self._outbox.explained():
-            ((is_ours,),) = await fetch(connection, outbox_table.LOCK, {"participant": name})
-            if not is_ours:
+            ((has_lock,),) = await fetch(connection, outbox_table.LOCK, {"participant": name})
+            if not has_lock:
                 return []
             now = asyncio.get_running_loop().time()
-            self._due = {topic for topic, each in self._held.items() if each.until <= now}
-            held = {t: each.id for t, each in self._held.items() if t not in self._due}
+            self._due = {
+                topic for topic, blocked_topic in self._held.items() if blocked_topic.until <= now
+            }
+            blocked = {
+                t: blocked_topic.id for t, blocked_topic in self._held.items() if t not in self._due
+            }
             parameters = {
                 "participant": name,
-                "topics": list(held),
-                "ids": list(held.values()),
+                "topics": list(blocked),
+                "ids": list(blocked.values()),
                 "rows": rows_max,
                 "bytes": BYTES_MAX,
             }
-            found = await fetch(connection, outbox_table.TAKE, parameters)
-        return sorted(map(outbox_table.read_row, found), key=lambda row: row.id)
+            deleted = await fetch(connection, outbox_table.TAKE, parameters)
+        return sorted(map(outbox_table.read_row, deleted), key=lambda row: row.id)
 
-    def _hold(self, row: Row, why: str) -> None:
-        before = self._held.get(row.topic)
-        again = before is not None and before.id == row.id
-        pause = min(2 * before.pause, HOLD_MOST) if again and before else HOLD_FIRST
-        attempts = before.attempts + 1 if again and before else 1
-        until = asyncio.get_running_loop().time() + pause
-        self._held[row.topic] = Held(row.id, why, until, pause, attempts)
+    def _hold(self, row: Row, reason: str) -> None:
+        previous = self._held.get(row.topic)
+        is_same_row = previous is not None and previous.id == row.id
+        delay = min(2 * previous.pause, HOLD_MOST) if is_same_row and previous else HOLD_FIRST
+        attempts = previous.attempts + 1 if is_same_row and previous else 1
+        retry_at = asyncio.get_running_loop().time() + delay
+        self._held[row.topic] = Held(row.id, reason, retry_at, delay, attempts)
         message = (
-            f"row %d of {TABLE} cannot be published, and holds the later rows for topic %s: %s. "
-            "Mend that, or delete the row; it is tried again in %.0f s"
+            f"row %d of {TABLE} cannot be published, and blocks the later rows for topic %s: %s. "
+            "Fix the cause, or delete the row; retrying in %.0f s"
         )
-        fields = {"row": row.id, "topic": row.topic, "reason": why, "seconds": pause}
+        fields = {"row": row.id, "topic": row.topic, "reason": reason, "seconds": delay}
         log_event(logger, retry_level(attempts), "row-held", message, *fields.values(), **fields)
 
     def _release(self, published: list[Row]) -> None:
-        """Forget what was tried again and has gone, or was deleted by somebody."""
+        """Unblock the retried topics whose blocking row has been published or deleted."""
         last = {row.topic: row.id for row in published}
         for topic in self._due:
             if not published or last.get(topic, 0) >= self._held[topic].id:
                 del self._held[topic]
 
     def _complain(self, error: Exception, failures: int) -> None:
-        why = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
-        message = "%s: nothing could be published, and it is tried again: %s"
-        fields = {"participant": self._events.name, "reason": why}
+        reason = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
+        message = "%s: nothing could be published, retrying: %s"
+        fields = {"participant": self._events.name, "reason": reason}
         level = retry_level(failures)
         log_event(logger, level, "not-relayed", message, *fields.values(), **fields)
 
 
 class _Refused(Exception):
-    """A row that cannot be sent."""
+    """An outbox row could not be sent."""
 
-    def __init__(self, row: Row, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, row: Row, reason: str) -> None:
+        super().__init__(reason)
         self.row = row
-        self.why = why
+        self.why = reason
 
 
 def _is_about_records(error: TransactionError) -> bool:
-    """Whether it may be for a record that it failed, and would fail again."""
+    """Return whether a record may have caused the error, so that a retry would fail again."""
     if isinstance(error, TransactionAborted):
         return not error.retryable
     return not isinstance(error, _NOT_ABOUT_RECORDS)

@@ -1,9 +1,9 @@
-"""How a coordinator's answers are read: pure data and pure functions, no I/O.
+"""Interpret a transaction coordinator's responses. No I/O.
 
-Tried row by row against live brokers (`tests/integration/kafka/test_outcome_table.py`). The codes
-are those of EndTxn v0, which answers with 47 what later versions call 90 (PRODUCER_FENCED). A code
-alone tells little: 47 and 48 come after commits and aborts alike, so what the coordinator says of
-the id decides. All of this rests on one rule: an id is used for one transaction only.
+An integration test checks each case against live brokers. The codes are those of EndTxn v0, which
+returns 47 where later versions return 90 (PRODUCER_FENCED). A code alone is ambiguous: 47 and 48
+follow commits and aborts alike, so the id's state decides. This relies on each producer id and
+epoch being used for only one transaction.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ import msgspec
 from syncpoint.participants.kafka.messages import COORDINATOR_MOVES, Code, code_name
 
 FENCE_TIMEOUT_MS = 1009
-"""The timeout with which an id is fenced. Nothing runs under it: it tells our fence from a
-stranger's producer, whose timeout is hardly ever this one."""
+"""Transaction timeout used when fencing an id. No transaction runs with it.
+
+The unusual value distinguishes our fence from a foreign producer.
+"""
 
 _OURS_MS = 9
-"""The milliseconds beside the seconds of every timeout of ours that may pass, for the same end."""
+"""Millisecond part of each finite timeout that we set, which marks a transaction as ours."""
 
 
-def timeout_of_ours(wanted_ms: int, most_ms: int) -> int:
-    """The longest timeout up to both by which a transaction is known for ours."""
-    return (min(wanted_ms, most_ms) - _OURS_MS) // 1000 * 1000 + _OURS_MS
+def timeout_of_ours(requested_ms: int, max_ms: int) -> int:
+    """Return the longest timeout within both limits that ends in `_TIMEOUT_MARKER_MS`."""
+    return (min(requested_ms, max_ms) - _OURS_MS) // 1000 * 1000 + _OURS_MS
 
 
 class Producer(msgspec.Struct, frozen=True):
-    """Who writes under a transactional id just now: the id's epoch rises when it is fenced."""
+    """The producer that currently owns a transactional id. Fencing bumps the epoch."""
 
     producer_id: int
     epoch: int
@@ -38,7 +40,7 @@ class Producer(msgspec.Struct, frozen=True):
 
 
 class Described(msgspec.Struct, frozen=True):
-    """What DescribeTransactions says of an id; times in milliseconds, since the epoch, or -1."""
+    """DescribeTransactions result for one id. `started_ms` is Unix time, or -1."""
 
     state: str
     producer: Producer
@@ -51,6 +53,8 @@ class Described(msgspec.Struct, frozen=True):
 
 
 class Meaning(StrEnum):
+    """Next action after an EndTxn response."""
+
     DONE = "done"
     SOON = "retry soon"
     REFUSED = "retry slowly: a person has to change something"
@@ -58,9 +62,10 @@ class Meaning(StrEnum):
 
 
 class Fate(StrEnum):
-    """How the transaction of an id ended, by the id's state. FENCED: aborted, and by ourselves.
+    """Status of a branch's Kafka transaction, inferred from the state of its transactional id.
 
-    PASSED: a later one has the id, which is given on only when the former has ended as decided.
+    FENCED means that we aborted it by fencing the id. SUPERSEDED means that a later branch uses the
+    id, which implies that this one finished as decided.
     """
 
     OPEN = "open"
@@ -89,15 +94,15 @@ _SOON = {
 
 
 def right_needed(code: int) -> str:
-    """The access right whose lack a code tells of, for people; empty for every other code."""
-    return next((right for each, right in _REFUSED.items() if each == code), "")
+    """Describe the missing ACL for an authorization error code, or return "" for other codes."""
+    return next((acl for acl_code, acl in _REFUSED.items() if acl_code == code), "")
 
 
 def read_end(code: int) -> Meaning:
-    """To EndTxn v0. DONE: it has ended as asked, durably, however often it was asked.
+    """Classify an EndTxn error code. DONE means durably finished as requested, even if repeated.
 
-    51 (CONCURRENT_TRANSACTIONS) is given while an end is being written, also for long after a
-    durable commit, when a partition that waits for its marker has no leader.
+    CONCURRENT_TRANSACTIONS (51) is returned while markers are being written. That can be long after
+    a durable commit, if a partition that needs a marker has no leader.
     """
     if code == Code.NONE:
         return Meaning.DONE
@@ -107,58 +112,60 @@ def read_end(code: int) -> Meaning:
 
 
 def read_state(
-    described: Described | None, saved: Producer | None, *, goes_on: bool = False
+    description: Described | None, saved: Producer | None, *, goes_on: bool = False
 ) -> Fate:
-    """What the id's state says of the transaction that `saved` wrote.
+    """Infer the status of the transaction written by `saved` from the state of its id.
 
-    Without `saved`, which only the vote tells, the state is taken for that of the one transaction
-    which an id is used for. A stranger who begins a producer with the id raises the epoch by two if
-    the transaction was open, and thereby aborts it; by one if it had ended, either way. An abort by
-    timeout, and every end by EndTxn v5, raises it by one and so is not taken for a stranger's.
-    Kafka 4.0.0 raises it by two at an abort by timeout: there the timeout tells whose it was.
+    `saved` comes from the vote. Without it, the state is assumed to describe the id's only
+    transaction. A foreign producer that initializes the id bumps the epoch by two if the
+    transaction was open, aborting it, and by one if it had finished either way. A timeout abort and
+    every EndTxn v5 bump it by one, so they are not mistaken for a foreign producer. Kafka 4.0.0
+    bumps it by two on a timeout abort; the timeout marker identifies that case.
 
-    Where the id `goes_on`, it is always ended by EndTxn v5. What ended at the saved epoch was then
-    the transaction before.
+    A pooled id (`is_pooled`) is always finished with EndTxn v5, so a completed state at the saved
+    epoch belongs to the previous transaction.
     """
-    if described is None:
+    if description is None:
         return Fate.UNKNOWN
-    if saved is not None and described.producer.producer_id != saved.producer_id:
+    if saved is not None and description.producer.producer_id != saved.producer_id:
         return Fate.UNKNOWN
-    raised = 0 if saved is None else described.producer.epoch - saved.epoch
-    ends = (1,) if goes_on else (0, 1)
-    match described.state:
+    epoch_delta = 0 if saved is None else description.producer.epoch - saved.epoch
+    expected_deltas = (1,) if goes_on else (0, 1)
+    match description.state:
         case "PrepareEpochFence":
             return Fate.OPEN  # on its way to PrepareAbort
         case "Ongoing":
-            return Fate.OPEN if raised == 0 else Fate.UNKNOWN
+            return Fate.OPEN if epoch_delta == 0 else Fate.UNKNOWN
         case "PrepareCommit" | "CompleteCommit":
-            return Fate.COMMITTED if raised in ends else Fate.UNKNOWN
+            return Fate.COMMITTED if epoch_delta in expected_deltas else Fate.UNKNOWN
         case "PrepareAbort" | "CompleteAbort":
-            has_timed_out = raised == 2 and described.timeout_ms % 1000 == _OURS_MS
-            return Fate.ABORTED if raised in ends or has_timed_out else Fate.UNKNOWN
-        case "Empty" if described.timeout_ms == FENCE_TIMEOUT_MS:
+            has_timed_out = epoch_delta == 2 and description.timeout_ms % 1000 == _OURS_MS
+            return Fate.ABORTED if epoch_delta in expected_deltas or has_timed_out else Fate.UNKNOWN
+        case "Empty" if description.timeout_ms == FENCE_TIMEOUT_MS:
             return Fate.FENCED
     return Fate.UNKNOWN
 
 
-def may_still_write(described: Described, saved: Producer | None) -> bool:
-    """Whether who wrote the transaction could begin another one under the same id.
+def may_still_write(description: Described, saved: Producer | None) -> bool:
+    """Return whether the branch's producer could start another transaction under the id.
 
-    EndTxn v0 leaves the epoch as it was, so that a producer which was paused is not stopped by an
-    abort; a risen epoch stops it.
+    EndTxn v0 leaves the epoch unchanged, so an abort alone does not stop a paused producer. A
+    bumped epoch does.
     """
-    return saved is None or described.producer.epoch <= saved.epoch
+    return saved is None or description.producer.epoch <= saved.epoch
 
 
 def evidence(
     transactional_id: str,
     saved: Producer | None,
-    described: Described | None,
+    description: Described | None,
     code: int | None,
-    means: str,
+    conclusion: str,
 ) -> str:
-    """One line for the person who has to judge."""
+    """Format the one-line evidence of a heuristic outcome for an operator."""
     voted = "no producer saved" if saved is None else f"voted with {saved}"
-    found = "the coordinator does not know the id" if described is None else f"found {described}"
-    answer = "" if code is None else f", EndTxn answered {code_name(code)}"
-    return f"transactional id {transactional_id}: {voted}, {found}{answer}: {means}"
+    observed = (
+        "the coordinator does not know the id" if description is None else f"found {description}"
+    )
+    end_txn_result = "" if code is None else f", EndTxn answered {code_name(code)}"
+    return f"transactional id {transactional_id}: {voted}, {observed}{end_txn_result}: {conclusion}"

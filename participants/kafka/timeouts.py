@@ -1,8 +1,8 @@
-"""What is checked when a participant is opened, each failure with its fix.
+"""Check, when a participant opens, that the brokers support its mode.
 
-Two things are asked of the brokers: which requests they know, which tells their version, and
-whether they grant the timeout that a mode needs (KIP-98: InitProducerId answers 50 above
-`transaction.max.timeout.ms`). A mode is never weakened silently.
+The supported API versions reveal the broker version. InitProducerId reveals whether a timeout is
+allowed: it returns error 50 above `transaction.max.timeout.ms` (KIP-98). A mode is never silently
+downgraded, and each error names the fix.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from syncpoint.participants.kafka.location import Mode
 from syncpoint.participants.kafka.messages import Code
 
 FOR_EVER_MS = 2**31 - 1
-"""With exactly this timeout a transaction is never aborted by brokers from 4.1 on."""
+"""Brokers from 4.1 on never abort a transaction with exactly this timeout."""
 
 STOCK_MAX_MS = 900_000
-"""`transaction.max.timeout.ms` where nobody has set it."""
+"""Kafka's default `transaction.max.timeout.ms`."""
 
 ANSWER_SECONDS_MAX = 20.0
-"""The first transactional id of a cluster waits until the topic of transaction state is made."""
+"""Seconds. A cluster's first InitProducerId waits for `__transaction_state` to be created."""
 
 LAST_RESOURCE_TIMEOUTS_MS = (FOR_EVER_MS, 3_600_000, STOCK_MAX_MS, 60_000, 10_000)
 
@@ -29,29 +29,29 @@ _OTHER_MODES = "mode='last_resource', or mode='outbox', which need no such setti
 
 
 def probe_id(log: LogId) -> str:
-    """The transactional id with which brokers are tried; it never has a transaction."""
+    """Return the transactional id used to probe the brokers. It never has a transaction."""
     return f"{Xid.prefix(log)}probe"
 
 
 async def longest_timeout(name: str, cluster: Cluster, mode: Mode, log: LogId) -> int:
-    """After how many milliseconds brokers may abort a branch at the earliest, for this mode.
+    """Return the longest transaction timeout, in milliseconds, that brokers allow for `mode`.
 
-    Raises `ConfigurationError` naming what is wrong and the ways out.
+    Raises `ConfigurationError`, with the fix, if the brokers cannot support the mode.
     """
-    advertised = await cluster.advertised()
-    _, newest = advertised.get(LIST_TRANSACTIONS_KEY, (0, -1))
-    if newest < 0:
+    api_versions = await cluster.advertised()
+    _, max_version = api_versions.get(LIST_TRANSACTIONS_KEY, (0, -1))
+    if max_version < 0:
         raise ConfigurationError(
-            f"participant {name!r}: a broker is older than Kafka 3.0 and cannot tell what became "
-            "of a transaction. Fix: upgrade it to 4.1 or newer"
+            f"participant {name!r}: a broker is older than Kafka 3.0 and cannot report the "
+            "outcome of a transaction. Fix: upgrade it to 4.1 or newer"
         )
-    if mode is Mode.PREPARED and newest < 2:
+    if mode is Mode.PREPARED and max_version < 2:
         raise ConfigurationError(
             f"participant {name!r}: a broker is older than Kafka 4.1 and would abort a prepared "
             f"branch by itself. Fix: upgrade it, or use {_OTHER_MODES}"
         )
-    wanted = (FOR_EVER_MS,) if mode is Mode.PREPARED else LAST_RESOURCE_TIMEOUTS_MS
-    for timeout_ms in wanted:
+    candidates = (FOR_EVER_MS,) if mode is Mode.PREPARED else LAST_RESOURCE_TIMEOUTS_MS
+    for timeout_ms in candidates:
         if await _grants(name, cluster, probe_id(log), timeout_ms):
             return timeout_ms
     if mode is Mode.PREPARED:
@@ -61,8 +61,9 @@ async def longest_timeout(name: str, cluster: Cluster, mode: Mode, log: LogId) -
             f"of every broker and restart it, or use {_OTHER_MODES}"
         )
     raise ConfigurationError(
-        f"participant {name!r}: the brokers grant no transaction even {wanted[-1] // 1000} s. "
-        f"Fix: raise transaction.max.timeout.ms; {STOCK_MAX_MS} is usual"
+        f"participant {name!r}: the brokers do not allow a transaction timeout of even "
+        f"{candidates[-1] // 1000} s. Fix: raise transaction.max.timeout.ms; the default is "
+        f"{STOCK_MAX_MS}"
     )
 
 
@@ -73,6 +74,6 @@ async def _grants(name: str, cluster: Cluster, probe: str, timeout_ms: int) -> b
         if error.code == Code.INVALID_TRANSACTION_TIMEOUT:
             return False
         raise ConfigurationError(
-            f"participant {name!r}: {error}. Fix: grant what it needs"
+            f"participant {name!r}: {error}. Fix: grant the missing ACLs"
         ) from error
     return True

@@ -1,8 +1,7 @@
-"""What every transaction sends, written and read without a general description of messages.
+"""Specialized codecs for the requests that every transaction sends.
 
-Such a description (`forms`) takes several times as long, and is left for all that is asked rarely.
-The forms here are those of Kafka's protocol guide; `tests/unit/test_kafka_wire.py` compares them
-with aiokafka's own.
+The declarative codecs of `schema_types` are several times slower and are used for all other
+requests. The layouts follow Kafka's protocol guide; a unit test compares them with aiokafka's.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ CLIENT = b"syncpoint"
 _HEAD = struct.Struct(">ihhi")
 _LENGTH = struct.Struct(">h")
 _SENDER = _LENGTH.pack(len(CLIENT)) + CLIENT
-_HEAD_BYTES = _HEAD.size - 4 + len(_SENDER)  # the length does not count itself
+_HEAD_BYTES = _HEAD.size - 4 + len(_SENDER)  # the size field excludes itself
 _COUNT = struct.Struct(">i")
 _PRODUCER = struct.Struct(">qh")
 _END = struct.Struct(">qh?")
@@ -29,14 +28,14 @@ _WRITTEN = struct.Struct(">ihqqq")
 _ALL_IN_SYNC = -1
 
 _BODY = 4
-"""Where an answer begins, behind the number of its request."""
+"""Offset of a response's body, after the correlation id."""
 _BEHIND_THROTTLE = _BODY + 4
 
 
 class Form(NamedTuple):
-    """A message in one version. `write` takes the fields of a request, `read` a whole answer.
+    """Codec for one version of one API. `write` takes request fields, `read` a whole response.
 
-    `throttle` is where an answer says for how long its connection is silenced; None: nowhere.
+    `throttle_offset` locates `throttle_time_ms` in the response, or is None if it has none.
     """
 
     key: int
@@ -47,19 +46,19 @@ class Form(NamedTuple):
     throttle: int | None = _BODY
 
 
-def framed(form: Form, number: int, content: bytes) -> bytes:
-    """A request as it goes over the wire; its answer begins with the same number."""
-    if form.is_flexible:
+def framed(codec: Form, correlation_id: int, content: bytes) -> bytes:
+    """Prefix an encoded request body with its size and request header."""
+    if codec.is_flexible:
         content = b"\0" + content  # no tags
-    head = _HEAD.pack(_HEAD_BYTES + len(content), form.key, form.version, number)
-    return head + _SENDER + content
+    header = _HEAD.pack(_HEAD_BYTES + len(content), codec.key, codec.version, correlation_id)
+    return header + _SENDER + content
 
 
-def silenced_ms(form: Form, answer: bytes) -> int:
-    """For so long the broker reads nothing more from the connection of this answer (KIP-219)."""
-    if form.throttle is None:
+def silenced_ms(codec: Form, response: bytes) -> int:
+    """Return for how long the broker mutes the connection after this response (KIP-219)."""
+    if codec.throttle is None:
         return 0
-    milliseconds: int = _COUNT.unpack_from(answer, form.throttle)[0]
+    milliseconds: int = _COUNT.unpack_from(response, codec.throttle)[0]
     return milliseconds
 
 
@@ -74,13 +73,16 @@ class Begun(NamedTuple):
 
 
 class Added(NamedTuple):
-    """`errors` has (partition, code) of each topic."""
+    """AddPartitionsToTxn response. `errors` has (partition, code) pairs for each topic."""
 
     errors: list[tuple[str, list[tuple[int, int]]]]
 
 
 class Produced(NamedTuple):
-    """`topics` has (partition, code, first offset, time, start of the log) of each topic."""
+    """Produce response.
+
+    `topics` has (partition, code, base offset, append time, log start offset) for each topic.
+    """
 
     topics: list[tuple[str, list[tuple[int, int, int, int, int]]]]
 
@@ -116,43 +118,42 @@ def _produce(
         _ACKNOWLEDGED.pack(_ALL_IN_SYNC, timeout_ms, len(topics)),
     ]
     for topic, batches in topics.items():
-        each = list(batches)
-        parts += _text(topic), _COUNT.pack(len(each))
-        for partition, batch in each:
+        topic_batches = list(batches)
+        parts += _text(topic), _COUNT.pack(len(topic_batches))
+        for partition, batch in topic_batches:
             parts += _BATCH.pack(partition, len(batch)), batch
     return b"".join(parts)
 
 
-def _read_topics(answer: bytes, at: int, row: struct.Struct) -> list[tuple[str, list[Any]]]:
-    """An array of topics, each with a row for every partition."""
-    (count,) = _COUNT.unpack_from(answer, at)
-    at += _COUNT.size
+def _read_topics(response: bytes, position: int, row: struct.Struct) -> list[tuple[str, list[Any]]]:
+    """Decode an array of topics, each with one fixed-size `row` per partition."""
+    (count,) = _COUNT.unpack_from(response, position)
+    position += _COUNT.size
     topics = []
     for _ in range(count):
-        (length,) = _LENGTH.unpack_from(answer, at)
-        begin = at + _LENGTH.size
+        (length,) = _LENGTH.unpack_from(response, position)
+        begin = position + _LENGTH.size
         end = begin + length
-        (rows,) = _COUNT.unpack_from(answer, end)
+        (rows,) = _COUNT.unpack_from(response, end)
         first = end + _COUNT.size
-        at = first + rows * row.size
-        topics.append((answer[begin:end].decode(), list(row.iter_unpack(answer[first:at]))))
+        position = first + rows * row.size
+        topics.append(
+            (response[begin:end].decode(), list(row.iter_unpack(response[first:position])))
+        )
     return topics
 
 
-BEGIN = Form(22, 0, _begin, lambda answer: Begun(*_BEGUN.unpack_from(answer, _BEHIND_THROTTLE)))
-"""InitProducerId."""
+BEGIN = Form(22, 0, _begin, lambda data: Begun(*_BEGUN.unpack_from(data, _BEHIND_THROTTLE)))
 
-ADD = Form(24, 0, _add, lambda answer: Added(_read_topics(answer, _BEHIND_THROTTLE, _ADDED)))
-"""AddPartitionsToTxn."""
+ADD = Form(24, 0, _add, lambda data: Added(_read_topics(data, _BEHIND_THROTTLE, _ADDED)))
 
-END = Form(26, 0, _end, lambda answer: Ended(*_ENDED.unpack_from(answer, _BEHIND_THROTTLE)))
-"""EndTxn, which is never sent in another version: v5 may wedge an id (KIP-890 on a cluster whose
-finalized `transaction.version` is below 2)."""
+END = Form(26, 0, _end, lambda data: Ended(*_ENDED.unpack_from(data, _BEHIND_THROTTLE)))
+"""EndTxn v0. Version 5 may wedge an id if `transaction.version` is below 2 (KIP-890)."""
 
 PRODUCE = Form(
     0,
     7,
     _produce,
-    lambda answer: Produced(_read_topics(answer, _BODY, _WRITTEN)),
+    lambda data: Produced(_read_topics(data, _BODY, _WRITTEN)),
     throttle=-_COUNT.size,
 )

@@ -1,7 +1,7 @@
-"""One open branch: what it sends, and its vote.
+"""One open Kafka branch and its vote.
 
-The order is: any number of sends, then `prepare` once, or `give_up`. What ends the branch at the
-brokers, by commit or rollback, is the finisher's.
+A branch takes any number of sends, then is prepared once or abandoned. `completion` commits it or
+rolls it back at the brokers.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from syncpoint.participants.kafka.publisher import Publisher
 logger = logging.getLogger("syncpoint.kafka")
 
 NOTHING_WRITTEN = BranchToken(-1, -1).encode()
-"""The token of a branch that sent nothing: there is nothing to end, for anybody."""
+"""Token of a branch that sent nothing, and so has no Kafka transaction to finish."""
 
 
 class Work:
-    """An open branch on one event loop. `lock` lets one end of it happen at a time."""
+    """An open branch, bound to one event loop. `lock` serializes prepare, commit and rollback."""
 
-    def __init__(self, name: str, xid: Xid, publisher: Publisher) -> None:
+    def __init__(self, name: str, xid: Xid, producer: Publisher) -> None:
         self.xid = xid
         self.lock = asyncio.Lock()
-        self.publisher = publisher
+        self.publisher = producer
         self.is_read_only = False
         self._name = name
         self._refusing: asyncio.Task[None] | None = None
 
     def branch(self, participant: str) -> Branch:
-        """With a token where it is open under an id that is used again."""
+        """Return the `Branch`, with a token if a transaction may be open under a pooled id."""
         token = self.publisher.token_so_far
         if token is None or not token.transactional_id:
             return Branch(self.xid, participant)
         return Branch(self.xid, participant, token.encode())
 
     async def prepare(self) -> Vote:
-        """PREPARED once every record is at the brokers for good; READ_ONLY if there was none."""
+        """Vote PREPARED once every record is durable, or READ_ONLY if none was sent."""
         try:
             await self.publisher.seal()
             return self._vote()
@@ -61,31 +61,31 @@ class Work:
             return Vote(VoteKind.ABORTED, reason=reason, retryable=error.retryable)
 
     def prepare_at_once(self) -> Send | None:
-        """The same without a task for a yes; None while another end of the branch is under way."""
+        """Return a fast-path prepare, which votes yes without a task, or None if locked."""
         return None if self.lock.locked() else self._send_prepare
 
-    def _send_prepare(self, voted: Callable[[Vote | Exception], None]) -> None:
+    def _send_prepare(self, on_vote: Callable[[Vote | Exception], None]) -> None:
         def sealed() -> None:
             try:
                 vote = self._vote()
             except TransactionAborted:
-                self._refusing = asyncio.ensure_future(self._refuse(voted))
+                self._refusing = asyncio.ensure_future(self._refuse(on_vote))
             else:
-                voted(vote)
+                on_vote(vote)
 
         self.publisher.when_sealed(sealed)
 
-    async def _refuse(self, voted: Callable[[Vote | Exception], None]) -> None:
+    async def _refuse(self, on_vote: Callable[[Vote | Exception], None]) -> None:
         try:
             async with self.lock:
                 vote = await self.prepare()
         except Exception as error:
-            voted(error)
+            on_vote(error)
         else:
-            voted(vote)
+            on_vote(vote)
 
     def _vote(self) -> Vote:
-        """Once everything is written; raises `TransactionAborted` if something is not."""
+        """Build the vote after flushing. Raises `TransactionAborted` if any write failed."""
         token = self.publisher.token()
         if token is None:
             self.is_read_only = True

@@ -1,1 +1,1 @@
-"""What `syncpoint check` and `syncpoint show` tell of Kafka."""
+"""Kafka diagnostics for `syncpoint check` and `syncpoint show`."""

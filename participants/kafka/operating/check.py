@@ -1,6 +1,6 @@
-"""`syncpoint check` for Kafka: brokers and topics against what is needed, each with its fix.
+"""`syncpoint check` for Kafka: compare brokers and topics with the requirements.
 
-What is read stands in `cluster_facts`, and what it means in `findings`.
+`cluster_info` reads the cluster, and `rules` evaluates it.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ INSPECTION_SECONDS_MAX = 20.0
 
 
 async def inspect(
-    name: str, location: Location, mode: Mode, log: LogId | None, settings: Settings
+    name: str, config: Location, mode: Mode, log: LogId | None, settings: Settings
 ) -> list[Finding]:
-    """Everything that can be seen over connections of the participant's own user.
+    """Check everything that the participant's own principal can read.
 
-    Changes nothing and never raises for what brokers do: that is a finding.
+    Read-only. Broker failures are returned as findings, not raised.
     """
-    connections = Connections(name, location)
+    connections = Connections(name, config)
     try:
         async with asyncio.timeout(INSPECTION_SECONDS_MAX):
-            seen = await read_cluster(connections, location, log)
+            cluster_info = await read_cluster(connections, config, log)
     except KafkaUnavailable as error:
         fix = "start the brokers, or correct bootstrap_servers and security_protocol"
         return [Finding("connection", Level.MUST_CHANGE, one_line(error), fix)]
@@ -38,25 +38,24 @@ async def inspect(
         message, _, fix = one_line(error).partition(". Fix: ")
         return [Finding("connection", Level.MUST_CHANGE, message, fix or "see the brokers' log")]
     except TimeoutError:
-        message = f"{location} does not answer within {INSPECTION_SECONDS_MAX:g} s"
-        fix = "look at the brokers and at the network to them"
+        message = f"{config} does not answer within {INSPECTION_SECONDS_MAX:g} s"
+        fix = "check the brokers and the network"
         return [Finding("connection", Level.MUST_CHANGE, message, fix)]
     finally:
         await connections.close()
-    return list(Judge(seen, str(location), mode, log, settings).findings())
+    return list(Judge(cluster_info, str(config), mode, log, settings).findings())
 
 
-def role_sql(name: str, location: Location) -> str:
-    """Commands that give a user what the adapter needs, and no more.
+def role_sql(name: str, config: Location) -> str:
+    """Return the kafka-acls.sh commands that grant the minimum ACLs the participant needs.
 
-    Kafka has no SQL: rights are given with kafka-acls.sh. The user of the sasl_ options is taken
-    for the principal.
+    The principal is the configured SASL user.
     """
-    user = str(location.security.get("sasl_plain_username") or "app")
-    acls = f"kafka-acls.sh --bootstrap-server {location} --add --allow-principal User:{user}"
+    user = str(config.security.get("sasl_plain_username") or "app")
+    acls = f"kafka-acls.sh --bootstrap-server {config} --add --allow-principal User:{user}"
     ids = "--transactional-id sp: --resource-pattern-type prefixed"
     return f"""\
-# Participant {name}, {location}: commands for a shell, as an administrator of Kafka. Add
+# Participant {name}, {config}: commands for a shell, as an administrator of Kafka. Add
 # --command-config FILE where the brokers ask for one. All processes that share a decision log
 # connect as this one user.
 # Our transactions: to begin, end and recover them. sp:LOG: with the id of the log narrows it.

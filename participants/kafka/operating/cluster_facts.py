@@ -1,7 +1,7 @@
-"""What `syncpoint check` reads of a Kafka cluster: brokers, topics, settings, open transactions.
+"""Read a cluster's brokers, topics, settings and open transactions for `syncpoint check`.
 
-Every broker is asked for itself: settings and versions may differ from one to the next, and each
-knows the transactions that it coordinates and no others.
+Each broker is queried separately: settings and versions may differ, and a broker knows only the
+transactions that it coordinates.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ TRANSACTION_LOG = "__transaction_state"
 
 _ANSWER_SECONDS_MAX = 10.0
 _AT_ONCE = 200
-"""So many topics or ids are named in one request."""
+"""Maximum number of topics or ids in one request."""
 _NEVER_BEGUN = (
     MemberId("0" * 16), TransactionId("00000000-0000-7000-8000-000000000000"), BranchId("0" * 16)
 )  # fmt: skip
 
 
 class Broker(msgspec.Struct, frozen=True):
-    """`settings` is None where they may not be read; `silent` says why it does not answer."""
+    """One broker. `settings` is None if unauthorized; `error` is set if it is unreachable."""
 
     number: int
     address: str
@@ -65,7 +65,7 @@ class Broker(msgspec.Struct, frozen=True):
 
 
 class Topic(msgspec.Struct, frozen=True):
-    """`replicas` is how many the partition with the fewest has."""
+    """One topic. `replicas` is the lowest replica count among its partitions."""
 
     name: str
     is_internal: bool
@@ -74,15 +74,18 @@ class Topic(msgspec.Struct, frozen=True):
 
 
 class OpenTransaction(msgspec.Struct, frozen=True):
-    """A transaction that is open; `seconds` for how long, None where that may not be seen."""
+    """An open transaction and its age in `seconds`, which is None if unauthorized."""
 
     transactional_id: str
     seconds: float | None
 
 
 class ClusterFacts(msgspec.Struct, frozen=True):
-    """All of it. `transactions` is None where nobody can list them; `lacking` are the rights of
-    recovery that this user has not."""
+    """Snapshot of a cluster.
+
+    `transactions` is None if the brokers cannot list them. `missing_acls` are those that recovery
+    needs and the principal lacks.
+    """
 
     brokers: Sequence[Broker]
     topics: Sequence[Topic]
@@ -90,138 +93,140 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     lacking: Sequence[str]
     lost: Sequence[LostMarker] = ()
     transaction_version: int | None = None
-    """The level of that feature; None where it was not asked for."""
+    """The `transaction.version` feature level, or None if it was not queried."""
 
     def values(self, setting: str) -> dict[int, str]:
-        """The setting of each broker that tells it, by the broker's number."""
+        """Return a setting's value by broker id, for the brokers that report it."""
         return {
-            each.number: each.settings[setting]
-            for each in self.brokers
-            if each.settings is not None and setting in each.settings
+            broker.number: broker.settings[setting]
+            for broker in self.brokers
+            if broker.settings is not None and setting in broker.settings
         }
 
 
 async def read_cluster(
-    connections: Connections, location: Location, log: LogId | None
+    connections: Connections, config: Location, log: LogId | None
 ) -> ClusterFacts:
-    """Ask every broker that lives, and change nothing.
+    """Query every live broker. Read-only.
 
-    Raises `KafkaUnavailable` and `ConfigurationError` when none of those in `location` answers. A
-    broker that cannot be reached where the others say that it is, is told about.
+    Raises `KafkaUnavailable` or `ConfigurationError` if no bootstrap server responds. A broker that
+    is unreachable at its advertised address is reported in the result.
     """
-    first, answer = await _meet(connections, location)
-    places = {number: (host, port) for number, host, port, _ in sorted(answer.brokers)}
-    brokers = await asyncio.gather(*(_read_broker(connections, *each) for each in places.items()))
-    alive = [places[each.number] for each in brokers if not each.silent]
+    first, response = await _meet(connections, config)
+    addresses = {number: (host, port) for number, host, port, _ in sorted(response.brokers)}
+    brokers = await asyncio.gather(
+        *(_read_broker(connections, *item) for item in addresses.items())
+    )
+    alive = [addresses[item.number] for item in brokers if not item.silent]
     reader = _Reader(connections, first)
-    topics = await reader.topics(answer.topics)
-    can_list = all(LIST_TRANSACTIONS_KEY in each.versions for each in brokers if not each.silent)
+    topics = await reader.topics(response.topics)
+    can_list = all(LIST_TRANSACTIONS_KEY in item.versions for item in brokers if not item.silent)
     if not can_list or not alive:
         return ClusterFacts(brokers, topics, None, ())
     scans = [await reader.transactions(address) for address in alive]
-    transactions = [each for scan in scans for each in scan]
+    transactions = [item for scan in scans for item in scan]
     leaders = {
-        TopicPartition(name, number): places[leader]
-        for _, name, _, partitions in answer.topics
+        TopicPartition(name, number): addresses[leader]
+        for _, name, _, partitions in response.topics
         for _, number, leader, *_ in partitions
-        if places.get(leader) in alive
+        if addresses.get(leader) in alive
     }
-    lost = await lost_markers(reader.ask, leaders, alive)
-    lacking = await reader.lacking(log)
+    hanging = await lost_markers(reader.ask, leaders, alive)
+    missing_acls = await reader.lacking(log)
     levels = (await reader.ask(first, messages.features())).levels
     version = levels.get(TRANSACTION_VERSION, 0)
-    return ClusterFacts(brokers, topics, transactions, lacking, lost, version)
+    return ClusterFacts(brokers, topics, transactions, missing_acls, hanging, version)
 
 
-async def _meet(connections: Connections, location: Location) -> tuple[Address, Any]:
-    """The first broker that answers, and what it knows of the others and of topics."""
-    failure: Exception = KafkaUnavailable(f"{location} knows of no broker")
-    for address in location.servers:
+async def _meet(connections: Connections, config: Location) -> tuple[Address, Any]:
+    """Return the first bootstrap server that responds, and its Metadata response."""
+    failure: Exception = KafkaUnavailable(f"{config} knows of no broker")
+    for address in config.servers:
         try:
-            answer = await connections.ask(
-                address, requests.every_topic(), location.request_timeout
+            response = await connections.ask(
+                address, requests.every_topic(), config.request_timeout
             )
         except (KafkaUnavailable, ConfigurationError) as error:
             failure = error
             continue
-        if answer.brokers:
-            return address, answer
+        if response.brokers:
+            return address, response
     raise failure
 
 
-async def _read_broker(connections: Connections, number: int, place: Address) -> Broker:
-    address = f"{place[0]}:{place[1]}"
+async def _read_broker(connections: Connections, number: int, endpoint: Address) -> Broker:
+    address = f"{endpoint[0]}:{endpoint[1]}"
     try:
-        versions = await connections.versions(place)
+        versions = await connections.versions(endpoint)
         request = requests.describe_settings(BROKER, [str(number)], BROKER_SETTINGS)
-        answer = await connections.ask(place, request, _ANSWER_SECONDS_MAX)
+        response = await connections.ask(endpoint, request, _ANSWER_SECONDS_MAX)
     except (KafkaUnavailable, ConfigurationError) as error:
         return Broker(number, address, silent=one_line(error))
-    return Broker(number, address, versions, _read_settings(answer)[str(number)])
+    return Broker(number, address, versions, _read_settings(response)[str(number)])
 
 
-def _read_settings(answer: Any) -> dict[str, Mapping[str, str] | None]:
-    """By the name of the topic or broker; None where they may not be read."""
+def _read_settings(response: Any) -> dict[str, Mapping[str, str] | None]:
+    """Return the settings by topic or broker name, with None where unauthorized."""
     return {
-        found.resource_name: None
-        if found.error_code
-        else {each.name: each.value for each in found.configs}
-        for found in answer.results
+        result.resource_name: None
+        if result.error_code
+        else {config.name: config.value for config in result.configs}
+        for result in response.results
     }
 
 
 def _in_turns(names: Collection[str]) -> Iterator[list[str]]:
-    """All of them, so many at a time."""
+    """Split names into lists that fit in one request."""
     rest = iter(names)
-    while some := list(islice(rest, _AT_ONCE)):
-        yield some
+    while chunk := list(islice(rest, _AT_ONCE)):
+        yield chunk
 
 
 class _Reader:
-    """Asks the broker that answered first, where any of them will do."""
+    """Sends the check's requests, using the bootstrap broker when any broker will do."""
 
     def __init__(self, connections: Connections, first: Address) -> None:
         self._connections = connections
         self._first = first
 
-    async def topics(self, found: Iterable[Any]) -> list[Topic]:
-        """Those that can be seen, with their settings; `found` is of Metadata."""
-        seen = {
-            name: (is_internal, min(len(each[3]) for each in partitions))
-            for code, name, is_internal, partitions in found
+    async def topics(self, metadata: Iterable[Any]) -> list[Topic]:
+        """Return the visible topics of a Metadata response, with their settings."""
+        visible = {
+            name: (is_internal, min(len(partition[3]) for partition in partitions))
+            for code, name, is_internal, partitions in metadata
             if not code and partitions
         }
         settings: dict[str, Mapping[str, str] | None] = {}
-        for names in _in_turns(seen):
+        for names in _in_turns(visible):
             request = requests.describe_settings(TOPIC, names, TOPIC_SETTINGS)
             settings |= _read_settings(await self.ask(self._first, request))
-        return [Topic(name, *facts, settings.get(name)) for name, facts in sorted(seen.items())]
+        return [Topic(name, *facts, settings.get(name)) for name, facts in sorted(visible.items())]
 
     async def transactions(self, address: Address) -> list[OpenTransaction]:
-        """Those that are open and that the broker at this address coordinates."""
+        """Return the open transactions that the broker at `address` coordinates."""
         listed = await self.ask(address, messages.list_transactions(["Ongoing"]))
         names = [name for name, *_ in listed.transaction_states]
         now_ms, ages = time.time() * 1000, {}
-        for some in _in_turns(names):
-            described = await self.ask(address, messages.describe_transactions(some))
-            for code, name, _, _, started_ms, *_ in described.transaction_states:
+        for chunk in _in_turns(names):
+            response = await self.ask(address, messages.describe_transactions(chunk))
+            for code, name, _, _, started_ms, *_ in response.transaction_states:
                 if not code and started_ms >= 0:
                     ages[name] = max(now_ms - started_ms, 0) / 1000
         return [OpenTransaction(name, ages.get(name)) for name in names]
 
     async def lacking(self, log: LogId | None) -> list[str]:
-        """Brokers look at rights before they look for what is asked about, so that is no matter."""
-        found = []
+        """Probe for missing ACLs. Brokers authorize first, so the resources need not exist."""
+        missing = []
         if log is not None:
             request = messages.describe_transactions([str(Xid(log, *_NEVER_BEGUN))])
             ((code, *_),) = (await self.ask(self._first, request)).transaction_states
             if code == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED:
-                found.append(f"DESCRIBE on transactional ids that begin with {Xid.prefix(log)}")
+                missing.append(f"DESCRIBE on transactional ids that begin with {Xid.prefix(log)}")
         request = messages.metadata([TRANSACTION_LOG], create=False)
         ((code, *_),) = (await self.ask(self._first, request)).topics
         if code == Code.TOPIC_AUTHORIZATION_FAILED:
-            found.append(f"DESCRIBE on topic {TRANSACTION_LOG}")
-        return found
+            missing.append(f"DESCRIBE on topic {TRANSACTION_LOG}")
+        return missing
 
     async def ask(self, address: Address, request: messages.Request) -> Any:
         return await self._connections.ask(address, request, _ANSWER_SECONDS_MAX)

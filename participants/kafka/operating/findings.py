@@ -1,7 +1,7 @@
-"""What the settings of Kafka brokers and topics mean for transactions: pure.
+"""Rules that evaluate Kafka broker and topic settings for `syncpoint check`. No I/O.
 
-The sources are Kafka's documentation of broker and topic configuration, KIP-98 for transactions,
-KIP-664 for ListTransactions and KIP-939 for the timeout that never comes.
+Based on Kafka's configuration reference, KIP-98 (transactions), KIP-664 (ListTransactions) and
+KIP-939 (transactions without a timeout).
 """
 
 from __future__ import annotations
@@ -39,30 +39,30 @@ from syncpoint.participants.kafka.timeouts import (
 )
 
 LIST_TRANSACTIONS_OF_4_1 = 2
-"""The greatest version of ListTransactions that a broker of 4.1 knows; 3.0 to 4.0 know less."""
+"""The ListTransactions version introduced by Kafka 4.1."""
 
 ID_BYTES = 1_000
-"""What a broker needs for each transactional id, about."""
+"""Approximate broker memory per transactional id."""
 STOCK_EXPIRATION_MS = 7 * 24 * 3600 * 1000
-"""`transactional.id.expiration.ms` where nobody has set it."""
+"""Kafka's default `transactional.id.expiration.ms`."""
 
 _REPLICAS_WANTED, _IN_SYNC_WANTED = 3, 2
 
 
 class Judge:
-    """`location` is for people and for the commands that they type."""
+    """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands."""
 
     def __init__(
-        self, seen: ClusterFacts, location: str, mode: Mode, log: LogId | None, settings: Settings
+        self, info: ClusterFacts, servers: str, mode: Mode, log: LogId | None, settings: Settings
     ) -> None:
-        self._seen = seen
-        self._location = location
+        self._seen = info
+        self._location = servers
         self._mode = mode
         self._log = log
         self._settings = settings
 
     def findings(self) -> Iterator[Finding]:
-        """Everything, in the order in which it is shown."""
+        """Yield all findings in display order."""
         yield self._connection()
         yield from self._silent()
         yield from self._versions()
@@ -80,27 +80,31 @@ class Judge:
 
     def _connection(self) -> Finding:
         brokers = self._seen.brokers
-        topics = [each for each in self._seen.topics if not each.is_internal]
-        told = f"{count(len(brokers), 'broker')} at {self._location}, {count(len(topics), 'topic')}"
-        return Finding("connection", Level.OK, f"{told}; mode {self._mode}")
+        topics = [topic for topic in self._seen.topics if not topic.is_internal]
+        message = (
+            f"{count(len(brokers), 'broker')} at {self._location}, {count(len(topics), 'topic')}"
+        )
+        return Finding("connection", Level.OK, f"{message}; mode {self._mode}")
 
     def _silent(self) -> Iterator[Finding]:
-        if silent := [each for each in self._seen.brokers if each.silent]:
-            told = "; ".join(f"{each.number} at {each.address}: {each.silent}" for each in silent)
+        if unreachable := [broker for broker in self._seen.brokers if broker.silent]:
+            message = "; ".join(
+                f"{broker.number} at {broker.address}: {broker.silent}" for broker in unreachable
+            )
             yield _must(
                 "brokers",
-                f"recovery needs all brokers, and some cannot be reached from here: {told}",
+                f"recovery needs all brokers, and some cannot be reached from here: {message}",
                 "start them; or correct advertised.listeners in their server.properties, which "
                 "must be addresses that this machine can reach, and restart them",
             )
 
     def _versions(self) -> Iterator[Finding]:
-        known = {
-            each.number: each.versions.get(LIST_TRANSACTIONS_KEY, (0, -1))[1]
-            for each in self._seen.brokers
-            if not each.silent
+        max_versions = {
+            broker.number: broker.versions.get(LIST_TRANSACTIONS_KEY, (0, -1))[1]
+            for broker in self._seen.brokers
+            if not broker.silent
         }
-        if old := [number for number, most in known.items() if most < 0]:
+        if old := [number for number, max_version in max_versions.items() if max_version < 0]:
             yield _must(
                 "version",
                 f"{_brokers(old)} older than Kafka 3.0: open transactions cannot be listed there, "
@@ -108,7 +112,11 @@ class Judge:
                 "upgrade every broker to 4.1 or newer (3.0 with mode last_resource)",
             )
             return
-        old = [number for number, most in known.items() if most < LIST_TRANSACTIONS_OF_4_1]
+        old = [
+            number
+            for number, max_version in max_versions.items()
+            if max_version < LIST_TRANSACTIONS_OF_4_1
+        ]
         if old and self._mode is Mode.PREPARED:
             yield _must(
                 "version",
@@ -117,31 +125,37 @@ class Judge:
                 'upgrade every broker to 4.1 or newer, or use mode="last_resource" or "outbox"',
             )
             return
-        if known:
-            told = "3.0 or newer" if old else "4.1 or newer"
-            yield Finding("version", Level.OK, f"every broker is Kafka {told}")
+        if max_versions:
+            message = "3.0 or newer" if old else "4.1 or newer"
+            yield Finding("version", Level.OK, f"every broker is Kafka {message}")
 
     def _rights(self) -> Iterator[Finding]:
-        seen = self._seen
-        if seen.lacking:
+        info = self._seen
+        if info.lacking:
             yield _must(
                 "rights",
-                f"this user lacks {' and '.join(seen.lacking)}: nothing can be recovered",
+                f"this user lacks {' and '.join(info.lacking)}: nothing can be recovered",
                 "run the commands that `syncpoint check --role-sql` prints",
             )
-        hidden = [each.number for each in seen.brokers if not each.silent and each.settings is None]
+        hidden = [
+            resource.number
+            for resource in info.brokers
+            if not resource.silent and resource.settings is None
+        ]
         topics = [
-            each.name
-            for each in seen.topics
-            if each.settings is None and (each.name == TRANSACTION_LOG or not each.is_internal)
+            resource.name
+            for resource in info.topics
+            if resource.settings is None
+            and (resource.name == TRANSACTION_LOG or not resource.is_internal)
         ]
         if hidden or topics:
-            told = [f"of {count(len(hidden), 'broker')}"] if hidden else []
-            told += [f"of {count(len(topics), 'topic')}"] if topics else []
+            parts = [f"of {count(len(hidden), 'broker')}"] if hidden else []
+            parts += [f"of {count(len(topics), 'topic')}"] if topics else []
             yield Finding(
                 "settings",
                 Level.NOTE,
-                f"settings {' and '.join(told)} may not be read by this user, and were not checked",
+                f"settings {' and '.join(parts)} may not be read by this user, and were "
+                "not checked",
                 "run this check as a user who has DESCRIBE_CONFIGS on the cluster and on the "
                 "topics; `syncpoint check --role-sql` prints the commands that give it",
             )
@@ -152,43 +166,46 @@ class Judge:
         if not values:
             return
         lowest = min(values.values())
-        told = f"it is {span(lowest)} on {_list(n for n, v in values.items() if v == lowest)}"
+        message = f"it is {span(lowest)} on {_list(n for n, v in values.items() if v == lowest)}"
         if self._mode is Mode.PREPARED and lowest < FOR_EVER_MS:
             yield _must(
                 name,
-                f"{told}: a branch that waits longer for its decision is aborted by Kafka, even "
+                f"{message}: a branch that waits longer for its decision is aborted by Kafka, even "
                 "if the decision is to commit",
                 f'{in_the_file(name, FOR_EVER_MS)}; or use mode="last_resource" or "outbox"',
             )
         elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
             fix = in_the_file(name, STOCK_MAX_MS)
-            yield _must(name, f"{told}: too short for any transaction", fix)
+            yield _must(name, f"{message}: too short for any transaction", fix)
         elif lowest < self._settings.timeout_max * 1000:
             longest = f"timeout_max ({self._settings.timeout_max:g} s)"
             yield Finding(
                 name,
                 Level.NOTE,
-                f"{told}: Kafka aborts transactions that take longer, and {longest} allows them to",
+                f"{message}: Kafka aborts transactions that take longer, and {longest} "
+                "allows them to",
                 f"{in_the_file(name, STOCK_MAX_MS)}; or lower timeout_max",
             )
         else:
-            yield Finding(name, Level.OK, told)
+            yield Finding(name, Level.OK, message)
 
     def _transaction_log(self) -> Iterator[Finding]:
-        """What holds every prepared branch: lost with its only copy."""
-        topic = next((each for each in self._seen.topics if each.name == TRANSACTION_LOG), None)
+        """Check the replication of `__transaction_state`, which holds every prepared branch."""
+        topic = next((item for item in self._seen.topics if item.name == TRANSACTION_LOG), None)
         if topic is not None and topic.settings is not None:
             replicas, in_sync = topic.replicas, int(topic.settings["min.insync.replicas"])
         else:
             names = "replication.factor", "min.isr"
-            told = [self._seen.values(f"transaction.state.log.{each}").values() for each in names]
-            if not all(told):
+            configured = [
+                self._seen.values(f"transaction.state.log.{item}").values() for item in names
+            ]
+            if not all(configured):
                 return
-            replicas, in_sync = (min(int(each) for each in values) for values in told)
+            replicas, in_sync = (min(int(item) for item in values) for values in configured)
         risk = _risk(replicas, in_sync)
-        told_so = f"{TRANSACTION_LOG} has {_copies(replicas, in_sync)}"
+        message = f"{TRANSACTION_LOG} has {_copies(replicas, in_sync)}"
         if not risk:
-            yield Finding("transaction log", Level.OK, told_so)
+            yield Finding("transaction log", Level.OK, message)
             return
         fix = (
             "with three brokers: transaction.state.log.replication.factor=3 and "
@@ -196,30 +213,35 @@ class Judge:
         )
         if topic is not None:
             fix += f"; it is there already, so also: {self._mend_copies(topic.name, replicas)}"
-        yield Finding("transaction log", Level.NOTE, f"{told_so}: {risk}", fix)
+        yield Finding("transaction log", Level.NOTE, f"{message}: {risk}", fix)
 
     def _replicas(self) -> Iterator[Finding]:
-        found: dict[tuple[int, int], list[str]] = {}
+        by_replication: dict[tuple[int, int], list[str]] = {}
         for topic in self._own_topics():
             if topic.settings is not None:
-                copies = topic.replicas, int(topic.settings["min.insync.replicas"])
-                found.setdefault(copies, []).append(topic.name)
-        weak = {copies: names for copies, names in found.items() if _risk(*copies)}
+                replication = topic.replicas, int(topic.settings["min.insync.replicas"])
+                by_replication.setdefault(replication, []).append(topic.name)
+        weak = {
+            replication: names
+            for replication, names in by_replication.items()
+            if _risk(*replication)
+        }
         if not weak:
-            if found:
-                yield Finding("replicas", Level.OK, "every topic outlives the loss of a broker")
+            if by_replication:
+                yield Finding("replicas", Level.OK, "every topic survives the loss of a broker")
             return
-        told = [
-            f"{names_of(names)} with {_copies(*copies)}: {_risk(*copies)}"
-            for copies, names in sorted(weak.items())
+        messages = [
+            f"{names_of(names)} with {_copies(*replication)}: {_risk(*replication)}"
+            for replication, names in sorted(weak.items())
         ]
-        copies, names = min(weak.items())
+        replication, names = min(weak.items())
         yield Finding(
             "replicas",
             Level.NOTE,
-            "; ".join(told),
-            f"of those that a transaction writes: {self._mend_copies(names[0], copies[0])}; for "
-            "new topics default.replication.factor=3 and min.insync.replicas=2 in "
+            "; ".join(messages),
+            "for topics that transactions write to: "
+            f"{self._mend_copies(names[0], replication[0])}; "
+            "for new topics default.replication.factor=3 and min.insync.replicas=2 in "
             "server.properties",
         )
 
@@ -233,9 +255,9 @@ class Judge:
         name = "unclean.leader.election.enable"
         brokers = [number for number, v in self._seen.values(name).items() if v == "true"]
         topics = [
-            each.name
-            for each in self._seen.topics
-            if each.settings is not None and each.settings[name] == "true"
+            topic.name
+            for topic in self._seen.topics
+            if topic.settings is not None and topic.settings[name] == "true"
         ]
         risk = (
             "a broker that lacks acknowledged records may become leader, and prepared branches "
@@ -258,118 +280,135 @@ class Judge:
         values = [int(value) for value in self._seen.values(name).values()]
         if not values:
             return
-        told = f"Kafka keeps for {span(min(values))} how a transaction has ended"
-        wanted = round(settings.absence_limit * 1000)
+        message = f"Kafka keeps the outcome of a transaction for {span(min(values))}"
+        required_ms = round(settings.absence_limit * 1000)
         if min(values) < settings.retention * 1000:
             yield _must(
                 name,
-                f"{told}, shorter than the setting retention, {span(settings.retention * 1000)}: "
-                "later questions get no answer, and the outcome needs a person",
-                in_the_file(name, wanted),
+                f"{message}, shorter than the setting retention, "
+                f"{span(settings.retention * 1000)}: "
+                "later queries fail, and an operator must determine the outcome",
+                in_the_file(name, required_ms),
             )
-        elif min(values) < wanted:
+        elif min(values) < required_ms:
             yield Finding(
                 name,
                 Level.NOTE,
-                f"{told}, shorter than absence_limit, {span(wanted)}: after a longer outage the "
-                "outcome may need a person",
-                in_the_file(name, wanted),
+                f"{message}, shorter than absence_limit, {span(required_ms)}: after a "
+                "longer outage an "
+                "operator may have to determine the outcome",
+                in_the_file(name, required_ms),
             )
         else:
-            yield Finding(name, Level.OK, told)
+            yield Finding(name, Level.OK, message)
 
     def _offsets(self) -> Iterator[Finding]:
         name = "offsets.retention.minutes"
         values = [int(value) for value in self._seen.values(name).values()]
         if not values:
             return
-        kept, wanted = min(values) * 60_000, round(self._settings.absence_limit * 1000)
-        told = f"Kafka keeps the place of a consumer group that is away for {span(kept)}"
-        if kept >= wanted:
-            yield Finding(name, Level.OK, told)
+        retention_ms, required_ms = min(values) * 60_000, round(self._settings.absence_limit * 1000)
+        message = f"Kafka keeps the offsets of an inactive consumer group for {span(retention_ms)}"
+        if retention_ms >= required_ms:
+            yield Finding(name, Level.OK, message)
             return
         yield Finding(
             name,
             Level.NOTE,
-            f"{told}, shorter than absence_limit, {span(wanted)}: a consumer that is down for "
-            "longer reads again what it has done, or skips what it has not",
-            in_the_file(name, -(-wanted // 60_000)),
+            f"{message}, shorter than absence_limit, {span(required_ms)}: a consumer that "
+            "is down for "
+            "longer reprocesses or skips records",
+            in_the_file(name, -(-required_ms // 60_000)),
         )
 
     def _ids(self) -> Iterator[Finding]:
-        """Below the version from which on ids are used again, each transaction costs memory."""
+        """Check that ids can be pooled. Otherwise each transaction costs broker memory."""
         version = self._seen.transaction_version
         if version is None:
             return
-        told = f"{TRANSACTION_VERSION} is {version}"
+        message = f"{TRANSACTION_VERSION} is {version}"
         if version >= VERSION_NEEDED:
-            yield Finding("transactional ids", Level.OK, f"{told}: they are used again")
+            yield Finding("transactional ids", Level.OK, f"{message}: they are reused")
             return
-        kept = [int(each) for each in self._seen.values("transactional.id.expiration.ms").values()]
-        kept_ms = max(kept, default=STOCK_EXPIRATION_MS)
+        expirations = [
+            int(value) for value in self._seen.values("transactional.id.expiration.ms").values()
+        ]
+        kept_ms = max(expirations, default=STOCK_EXPIRATION_MS)
         gigabytes = 10 * kept_ms // 1000 * ID_BYTES / 1e9
         yield Finding(
             "transactional ids",
             Level.NOTE,
-            f"{told}: every transaction takes a new one, which the brokers keep in memory for "
+            f"{message}: every transaction takes a new one, which the brokers keep in memory for "
             f"{span(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
             "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
             f"{self._location} upgrade --feature {TRANSACTION_VERSION}={VERSION_NEEDED}",
         )
 
     def _retention(self) -> Iterator[Finding]:
-        """Records in doubt are deleted like all others, and their commit succeeds all the same."""
+        """Check retention, which deletes in-doubt records too, without failing their commit."""
         limit = round(self._settings.absence_limit * 1000)
-        for_ours = "of those that a transaction writes: "
+        fix_prefix = "for topics that transactions write to: "
         deleting = [
-            each
-            for each in self._own_topics()
-            if each.settings is not None and "delete" in each.settings["cleanup.policy"]
+            topic
+            for topic in self._own_topics()
+            if topic.settings is not None and "delete" in topic.settings["cleanup.policy"]
         ]
-        ages = {each.name: int((each.settings or {})["retention.ms"]) for each in deleting}
-        sizes = [each.name for each in deleting if (each.settings or {})["retention.bytes"] != "-1"]
+        ages = {topic.name: int((topic.settings or {})["retention.ms"]) for topic in deleting}
+        sizes = [
+            topic.name for topic in deleting if (topic.settings or {})["retention.bytes"] != "-1"
+        ]
         if short := {name: age for name, age in ages.items() if 0 <= age < limit}:
-            names = sorted(short, key=lambda each: short[each])
-            told = ", ".join(f"{name} {span(short[name])}" for name in names[:NAMES_MAX])
+            names = sorted(short, key=lambda topic: short[topic])
+            message = ", ".join(f"{name} {span(short[name])}" for name in names[:NAMES_MAX])
             yield Finding(
                 "retention",
                 Level.NOTE,
-                f"retention.ms is shorter than absence_limit, {span(limit)}: {told}"
+                f"retention.ms is shorter than absence_limit, {span(limit)}: {message}"
                 f"{more_than(names)}. Records of a branch that is in doubt for longer are deleted, "
                 "and its commit does not bring them back",
-                for_ours + alter(self._location, names[0], "retention.ms", limit),
+                fix_prefix + alter(self._location, names[0], "retention.ms", limit),
             )
         elif ages:
-            told = "no topic deletes records before absence_limit is over"
-            yield Finding("retention", Level.OK, told)
+            message = "no topic deletes records before absence_limit is over"
+            yield Finding("retention", Level.OK, message)
         if sizes:
             yield Finding(
                 "retention by size",
                 Level.NOTE,
                 f"retention.bytes of {names_of(sizes)} deletes records by size, however young, "
                 "those of a branch in doubt too",
-                for_ours + alter(self._location, sizes[0], "retention.bytes", -1),
+                fix_prefix + alter(self._location, sizes[0], "retention.bytes", -1),
             )
 
     def _transactions(self) -> Iterator[Finding]:
-        """What is open: ours, of other decision logs, of others; and for how long."""
-        found, limit = self._seen.transactions, self._settings.timeout_max
-        if found is None:
+        """Report the number and age of open transactions: ours, other logs' and foreign ones."""
+        transactions, limit = self._seen.transactions, self._settings.timeout_max
+        if transactions is None:
             return
         ours = [
-            each
-            for each in found
-            if self._log and each.transactional_id.startswith(Xid.prefix(self._log))
+            transaction
+            for transaction in transactions
+            if self._log and transaction.transactional_id.startswith(Xid.prefix(self._log))
         ]
-        logs = [each for each in found if each not in ours and Xid.parse(each.transactional_id)]
-        others = [each for each in found if each not in ours and each not in logs]
-        whose = "of other decision logs" if self._log else "of decision logs"
-        counts = {"ours": len(ours), whose: len(logs), "of others": len(others)}
-        told = f"{count(len(found), 'transaction')} open"
-        if found:
-            told += ": " + ", ".join(f"{many} {who}" for who, many in counts.items() if many)
-            told += f"; the oldest for {_age(found)}"
-        yield Finding("open transactions", Level.OK, told)
+        logs = [
+            transaction
+            for transaction in transactions
+            if transaction not in ours and Xid.parse(transaction.transactional_id)
+        ]
+        others = [
+            transaction
+            for transaction in transactions
+            if transaction not in ours and transaction not in logs
+        ]
+        other_logs_label = "of other decision logs" if self._log else "of decision logs"
+        counts = {"ours": len(ours), other_logs_label: len(logs), "of others": len(others)}
+        message = f"{count(len(transactions), 'transaction')} open"
+        if transactions:
+            message += ": " + ", ".join(
+                f"{number} {owner}" for owner, number in counts.items() if number
+            )
+            message += f"; the oldest for {_age(transactions)}"
+        yield Finding("open transactions", Level.OK, message)
         if old := _older(ours, limit):
             yield Finding(
                 "old transactions",
@@ -390,7 +429,7 @@ class Judge:
             )
 
     def _own_topics(self) -> list[Topic]:
-        return [each for each in self._seen.topics if not each.is_internal]
+        return [topic for topic in self._seen.topics if not topic.is_internal]
 
 
 def _must(subject: str, message: str, fix: str) -> Finding:
@@ -398,7 +437,7 @@ def _must(subject: str, message: str, fix: str) -> Finding:
 
 
 def _risk(replicas: int, in_sync: int) -> str:
-    """What is to be feared of a topic with so many copies; nothing if it outlives one broker."""
+    """Describe the risk of these replication settings, or "" if one broker may fail safely."""
     if replicas == 1:
         return "the loss of one disk loses the prepared branches"
     if in_sync > replicas:
@@ -415,7 +454,7 @@ def _copies(replicas: int, in_sync: int) -> str:
 
 
 def _older(transactions: Iterable[OpenTransaction], limit: float) -> list[OpenTransaction]:
-    return [each for each in transactions if _seconds(each) > limit]
+    return [transaction for transaction in transactions if _seconds(transaction) > limit]
 
 
 def _seconds(transaction: OpenTransaction) -> float:
@@ -427,8 +466,8 @@ def _age(transactions: Sequence[OpenTransaction]) -> str:
 
 
 def _list(numbers: Iterable[int]) -> str:
-    found = sorted(numbers)
-    return f"broker{'' if len(found) == 1 else 's'} {', '.join(map(str, found))}"
+    ordered = sorted(numbers)
+    return f"broker{'' if len(ordered) == 1 else 's'} {', '.join(map(str, ordered))}"
 
 
 def _brokers(numbers: Sequence[int]) -> str:

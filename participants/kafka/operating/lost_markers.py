@@ -1,10 +1,10 @@
-"""Markers that a broker has lost: readers wait for good behind a transaction that has ended.
+"""Detect hanging transactions, whose missing marker blocks consumers indefinitely.
 
-A coordinator may call a transaction complete whose marker is missing in a partition, as Kafka 4.4
-does where one has no leader for a moment (KAFKA-20734). The partition then counts it as open for
-ever. Both sides are asked, as KIP-664 has it for `kafka-transactions.sh find-hanging`; but only a
-transaction of which its coordinator itself says that it is over is told, since brokers leave out
-those that we may not see.
+A coordinator may complete a transaction without writing its marker to a partition, as Kafka 4.4
+does when the partition briefly has no leader (KAFKA-20734). The partition then treats it as open
+forever. Like `kafka-transactions.sh find-hanging` (KIP-664), this compares partitions with
+coordinators. It reports a transaction only if its coordinator lists it as finished, because brokers
+omit ids that the principal may not describe.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _OVER = ("Empty", "CompleteCommit", "CompleteAbort")
 
 
 class LostMarker(msgspec.Struct, frozen=True):
-    """`begins` is the offset of its first record there, which readers do not get past."""
+    """A finished transaction that still blocks a partition's consumers at `start_offset`."""
 
     topic: str
     partition: int
@@ -38,107 +38,114 @@ class LostMarker(msgspec.Struct, frozen=True):
 
 
 async def lost_markers(
-    ask: Ask, leaders: Mapping[TopicPartition, Address], brokers: Collection[Address]
+    send: Ask, leaders: Mapping[TopicPartition, Address], brokers: Collection[Address]
 ) -> list[LostMarker]:
-    """Those of the partitions that these brokers lead; what we may not read is left out.
+    """Find the hanging transactions in these partitions, skipping unauthorized ones.
 
-    A marker is there before its transaction is called complete. So one that is open in a partition
-    both before and after its coordinator said so has none.
+    Markers are written before a transaction is reported complete. One that is open in a partition
+    both before and after that report has therefore lost its marker.
     """
-    before = await _open(ask, await _waited_for(ask, leaders))
-    ended = await _ended(ask, brokers, {producer for _, producer in before})
-    suspects = {place for place, producer in before if producer in ended}
-    after = await _open(ask, {place: leaders[place] for place in suspects})
+    before = await _open(send, await _waited_for(send, leaders))
+    finished = await _ended(send, brokers, {producer for _, producer in before})
+    suspects = {topic_partition for topic_partition, producer in before if producer in finished}
+    after = await _open(
+        send, {topic_partition: leaders[topic_partition] for topic_partition in suspects}
+    )
     return [
-        LostMarker(*place, begins, *ended[producer])
-        for (place, producer), begins in sorted(before.items())
-        if producer in ended and after.get((place, producer)) == begins
+        LostMarker(*topic_partition, start_offset, *finished[producer])
+        for (topic_partition, producer), start_offset in sorted(before.items())
+        if producer in finished and after.get((topic_partition, producer)) == start_offset
     ]
 
 
-def lost_findings(lost: Sequence[LostMarker], servers: str) -> Iterator[Finding]:
-    """What is to be done about them, for people."""
-    if not lost:
+def lost_findings(hanging: Sequence[LostMarker], servers: str) -> Iterator[Finding]:
+    """Yield a finding, with the fix, if there are hanging transactions."""
+    if not hanging:
         return
-    places = [
-        f"{each.topic} {each.partition} at offset {each.begins} ({each.transactional_id}, "
-        f"{each.state})"
-        for each in lost[:NAMES_MAX]
+    descriptions = [
+        f"{transaction.topic} {transaction.partition} at offset {transaction.begins} "
+        f"({transaction.transactional_id}, "
+        f"{transaction.state})"
+        for transaction in hanging[:NAMES_MAX]
     ]
-    more = f" and {count(len(lost) - NAMES_MAX, 'other')}" if len(lost) > NAMES_MAX else ""
-    first = lost[0]
+    more = f" and {count(len(hanging) - NAMES_MAX, 'other')}" if len(hanging) > NAMES_MAX else ""
+    first = hanging[0]
     yield Finding(
         "lost markers",
         Level.MUST_CHANGE,
-        "read_committed readers wait for good behind transactions that have ended, since Kafka has "
-        f"lost their markers (KAFKA-20734): {', '.join(places)}{more}",
+        "read_committed readers are blocked indefinitely by hanging transactions, since Kafka "
+        f"has lost their markers (KAFKA-20734): {', '.join(descriptions)}{more}",
         f"kafka-transactions.sh --bootstrap-server {servers} abort --topic {first.topic} "
-        f"--partition {first.partition} --start-offset {first.begins}; this lets the readers go "
-        "on, and they never get its records in that partition: if it is CompleteCommit, read them "
+        f"--partition {first.partition} --start-offset {first.begins}; this unblocks the readers, "
+        "and they never get its records in that partition: if it is CompleteCommit, read them "
         "with read_uncommitted first, and send them again",
     )
 
 
 async def _waited_for(
-    ask: Ask, leaders: Mapping[TopicPartition, Address]
+    send: Ask, leaders: Mapping[TopicPartition, Address]
 ) -> dict[TopicPartition, Address]:
-    """Where readers of committed records do not get to the end."""
-    found: dict[TopicPartition, Address] = {}
+    """Return the partitions whose last stable offset is below the high watermark."""
+    blocked: dict[TopicPartition, Address] = {}
     for leader, topics in _by_leader(leaders).items():
         ends = []
         for committed in (True, False):
             request = messages.list_offsets(topics, messages.LATEST, committed=committed)
-            answer = await ask(leader, request)
+            response = await send(leader, request)
             ends.append(
                 {
                     TopicPartition(topic, number): offset
-                    for topic, partitions in answer.topics
+                    for topic, partitions in response.topics
                     for number, code, _, offset in partitions
                     if not code
                 }
             )
         stable, high = ends
-        found |= {place: leader for place, at in stable.items() if at < high.get(place, at)}
-    return found
+        blocked |= {
+            topic_partition: leader
+            for topic_partition, stable_offset in stable.items()
+            if stable_offset < high.get(topic_partition, stable_offset)
+        }
+    return blocked
 
 
 async def _open(
-    ask: Ask, leaders: Mapping[TopicPartition, Address]
+    send: Ask, leaders: Mapping[TopicPartition, Address]
 ) -> dict[tuple[TopicPartition, int], int]:
-    """By partition and producer id, the first offset of the transaction that is open there."""
-    asked = [
-        ask(leader, messages.describe_producers(topics))
+    """Return the start offset of each open transaction, by partition and producer id."""
+    pending = [
+        send(leader, messages.describe_producers(topics))
         for leader, topics in _by_leader(leaders).items()
     ]
     return {
-        (TopicPartition(topic, number), producer): begins
-        for answer in await asyncio.gather(*asked)
-        for topic, partitions in answer.topics
+        (TopicPartition(topic, number), producer): start_offset
+        for response in await asyncio.gather(*pending)
+        for topic, partitions in response.topics
         for number, code, _, producers in partitions
-        for producer, _, _, _, _, begins in producers
-        if not code and begins >= 0
+        for producer, _, _, _, _, start_offset in producers
+        if not code and start_offset >= 0
     }
 
 
 async def _ended(
-    ask: Ask, brokers: Collection[Address], producers: Collection[int]
+    send: Ask, brokers: Collection[Address], producers: Collection[int]
 ) -> dict[int, tuple[str, str]]:
-    """The id and the state of those of which a coordinator says that nothing is open."""
+    """Return the transactional id and state of each producer that has no open transaction."""
     if not producers:
         return {}
     request = messages.list_transactions(_OVER, producers)
-    answers = await asyncio.gather(*(ask(address, request) for address in brokers))
+    responses = await asyncio.gather(*(send(address, request) for address in brokers))
     return {
         producer: (name, state)
-        for answer in answers
-        for name, producer, state in answer.transaction_states
+        for response in responses
+        for name, producer, state in response.transaction_states
     }
 
 
 def _by_leader(
     leaders: Mapping[TopicPartition, Address],
 ) -> dict[Address, dict[str, list[int]]]:
-    found: dict[Address, dict[str, list[int]]] = {}
+    grouped: dict[Address, dict[str, list[int]]] = {}
     for (topic, number), leader in leaders.items():
-        found.setdefault(leader, {}).setdefault(topic, []).append(number)
-    return found
+        grouped.setdefault(leader, {}).setdefault(topic, []).append(number)
+    return grouped

@@ -1,4 +1,4 @@
-"""The requests of `syncpoint check` and `syncpoint show`, which transactions never send."""
+"""Admin requests that only `syncpoint check` and `syncpoint show` send."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from syncpoint.participants.kafka import guide
 from syncpoint.participants.kafka.messages import Request
 
 TOPIC, BROKER = 2, 4
-"""Kinds of resources that have settings."""
+"""Resource types of DescribeConfigs."""
 
 
-def describe_settings(kind: int, names: Iterable[str], settings: Sequence[str]) -> Request:
-    """These settings of `TOPIC`s, from any broker, or of a `BROKER`, from itself by its number."""
-    resources = [(kind, name, list(settings)) for name in names]
+def describe_settings(resource_type: int, names: Iterable[str], settings: Sequence[str]) -> Request:
+    """Build DescribeConfigs. Send it to any broker for a `TOPIC`, or to the `BROKER` itself."""
+    resources = [(resource_type, name, list(settings)) for name in names]
     return Request("DescribeConfigs", guide.DESCRIBE_CONFIGS, resources, False, False)
 
 
 def every_topic() -> Request:
-    """The brokers that live, and all topics that we may see, with the replicas of each."""
+    """Build Metadata for the live brokers and all topics that the principal may describe."""
     return Request("Metadata", guide.METADATA, None, False)
 
 
 def list_groups() -> Request:
-    """The consumer groups that one broker coordinates; those that we may not see are left out."""
+    """Build ListGroups for one broker, which omits groups the principal may not describe."""
     return Request("ListGroups", guide.LIST_GROUPS)

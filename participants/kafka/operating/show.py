@@ -1,7 +1,7 @@
-"""What `syncpoint show` tells of a branch in Kafka, in Kafka's own words.
+"""Describe a Kafka branch for `syncpoint show`.
 
-Read by DescribeTransactions and DescribeProducers (KIP-664), with the right to DESCRIBE the
-transactional id. Each further request needs a right of its own; without it a line says so.
+Uses DescribeTransactions and DescribeProducers (KIP-664), which need DESCRIBE on the transactional
+id. Each further request needs its own ACL; the output notes any that is missing.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from syncpoint.participants.kafka.timeouts import FOR_EVER_MS
 
 ANSWER_SECONDS_MAX = 10.0
 ALARM_SHARE = 0.5
-"""Of the shortest retention: from then on records in doubt are near their deletion."""
+"""Fraction of the shortest topic retention after which to warn about in-doubt records."""
 
 _MEANS = {
     Fate.OPEN: "it is open: prepared, or its service still works on it",
     Fate.COMMITTED: "it has committed",
     Fate.ABORTED: "it was aborted",
-    Fate.FENCED: "it was aborted, and its producer shut out",
+    Fate.FENCED: "it was aborted, and its producer was fenced",
     Fate.UNKNOWN: "it cannot be known how it ended: another producer has used the id",
 }
 
@@ -43,13 +43,13 @@ _MEANS = {
 async def holdings_of(
     name: str, cluster: Cluster, servers: str, branches: Collection[Branch]
 ) -> Sequence[Holding]:
-    """See `ShowsHoldings.holdings`; `servers` is for the commands that are told.
+    """Implement `ShowsHoldings.holdings`. `servers` is used in suggested commands.
 
-    Raises `KafkaUnavailable`, and `RequestRefused` without the right to see the ids.
+    Raises `KafkaUnavailable`, or `RequestRefused` if the principal may not describe the ids.
     """
     try:
         async with asyncio.timeout(ANSWER_SECONDS_MAX):
-            return await asyncio.gather(*(_look(cluster, servers, each) for each in branches))
+            return await asyncio.gather(*(_look(cluster, servers, branch) for branch in branches))
     except TimeoutError as error:
         raise KafkaUnavailable(f"{name} does not answer") from error
 
@@ -57,108 +57,120 @@ async def holdings_of(
 async def _look(cluster: Cluster, servers: str, branch: Branch) -> Holding:
     token = BranchToken.decode(branch.token)
     name = id_of(branch, token)
-    described = await cluster.describe(name)
+    description = await cluster.describe(name)
     details = [("transactional id", name)]
-    if described is None:
-        means = (
+    if description is None:
+        explanation = (
             "Kafka does not know the id: nothing was begun, or it ended longer ago than "
             "transactional.id.expiration.ms"
         )
-        return Holding(branch.id, "nothing", (("that means", means), *details))
-    goes_on = token is not None and bool(token.transactional_id)
-    saved = token.producer if token is not None and (token.is_vote or not goes_on) else None
-    if token is not None and goes_on:
-        fate = read_state(described, token.producer, goes_on=True)
-        if fate is Fate.UNKNOWN:
-            means = "it has ended: its id has gone on to later transactions"
-            return Holding(branch.id, "nothing", (("that means", means), *details))
+        return Holding(branch.id, "nothing", (("that means", explanation), *details))
+    is_pooled = token is not None and bool(token.transactional_id)
+    saved = token.producer if token is not None and (token.is_vote or not is_pooled) else None
+    if token is not None and is_pooled:
+        status = read_state(description, token.producer, goes_on=True)
+        if status is Fate.UNKNOWN:
+            explanation = "it has ended: its id was reused by later transactions"
+            return Holding(branch.id, "nothing", (("that means", explanation), *details))
     else:
-        fate = read_state(described, saved)
-    means = "it is prepared, and waits for its end" if saved and fate is Fate.OPEN else _MEANS[fate]
-    details = [("that means", means), *details, ("producer", _producer(described.producer, saved))]
-    if described.state == "Ongoing":
-        details += _times(described)
-        details.append(("partitions", _partitions(described)))
-        details.append(("retention", await _retention(cluster, servers, described)))
-        details += await who_waits(cluster, described.producer.producer_id, described.partitions)
-    return Holding(branch.id, described.state, tuple(details))
+        status = read_state(description, saved)
+    explanation = (
+        "it is prepared, and waits for its end" if saved and status is Fate.OPEN else _MEANS[status]
+    )
+    details = [
+        ("that means", explanation),
+        *details,
+        ("producer", _producer(description.producer, saved)),
+    ]
+    if description.state == "Ongoing":
+        details += _times(description)
+        details.append(("partitions", _partitions(description)))
+        details.append(("retention", await _retention(cluster, servers, description)))
+        details += await who_waits(
+            cluster, description.producer.producer_id, description.partitions
+        )
+    return Holding(branch.id, description.state, tuple(details))
 
 
-def _producer(found: Producer, saved: Producer | None) -> str:
+def _producer(current: Producer, saved: Producer | None) -> str:
     if saved is None:
-        return f"{found}; none is recorded"
-    if saved == found:
-        return f"{found}, as recorded"
-    return f"{found}; recorded is {saved}: Kafka's timeout or another program has ended it"
+        return f"{current}; none is recorded"
+    if saved == current:
+        return f"{current}, as recorded"
+    return f"{current}; recorded is {saved}: Kafka's timeout or another program has ended it"
 
 
-def _times(described: Described) -> list[tuple[str, str]]:
-    began = datetime.fromtimestamp(described.started_ms / 1000, UTC)
-    age_ms = _age_ms(described)
-    if described.timeout_ms == FOR_EVER_MS:
+def _times(description: Described) -> list[tuple[str, str]]:
+    started = datetime.fromtimestamp(description.started_ms / 1000, UTC)
+    age_ms = _age_ms(description)
+    if description.timeout_ms == FOR_EVER_MS:
         timeout = "none: it stays open until it is ended"
     else:
-        left_ms = max(described.timeout_ms - age_ms, 0)
-        timeout = f"{span(described.timeout_ms)}: Kafka aborts it in {left_ms / 1000:.0f} s"
+        remaining_ms = max(description.timeout_ms - age_ms, 0)
+        timeout = f"{span(description.timeout_ms)}: Kafka aborts it in {remaining_ms / 1000:.0f} s"
     return [
-        ("open since", f"{began:%Y-%m-%d %H:%M:%S} UTC, {age_ms / 1000:.1f} s ago"),
+        ("open since", f"{started:%Y-%m-%d %H:%M:%S} UTC, {age_ms / 1000:.1f} s ago"),
         ("timeout", timeout),
     ]
 
 
-def _age_ms(described: Described) -> float:
-    return max(time.time() * 1000 - described.started_ms, 0)
+def _age_ms(description: Described) -> float:
+    return max(time.time() * 1000 - description.started_ms, 0)
 
 
-def _partitions(described: Described) -> str:
+def _partitions(description: Described) -> str:
     numbers: dict[str, list[int]] = {}
-    for topic, number in sorted(described.partitions):
+    for topic, number in sorted(description.partitions):
         numbers.setdefault(topic, []).append(number)
-    told = [f"{topic} {', '.join(map(str, each))}" for topic, each in numbers.items()]
+    parts = [f"{topic} {', '.join(map(str, partitions))}" for topic, partitions in numbers.items()]
     if OFFSETS_TOPIC in numbers:
-        told.append("so offsets of a consumer group are part of it")
-    return "; ".join(told) or "none yet"
+        parts.append("so offsets of a consumer group are part of it")
+    return "; ".join(parts) or "none yet"
 
 
-async def _retention(cluster: Cluster, servers: str, described: Described) -> str:
-    """The shortest of its topics against the age of the transaction: it is not held up by it."""
-    places = [each for each in described.partitions if each[0] != OFFSETS_TOPIC]
-    topics = sorted({topic for topic, _ in places})
+async def _retention(cluster: Cluster, servers: str, description: Described) -> str:
+    """Compare the transaction's age with its topics' shortest retention, which still applies."""
+    partitions = [item for item in description.partitions if item[0] != OFFSETS_TOPIC]
+    topics = sorted({topic for topic, _ in partitions})
     if not topics:
         return "no topic"
     try:
-        kept, hidden = await _kept_ms(cluster, topics, places[0])
+        retention_ms, unauthorized = await _kept_ms(cluster, topics, partitions[0])
     except TransactionError as error:
         return f"not known: {one_line(error)}"
-    if hidden:
-        return f"not known: the settings of {count(len(hidden), 'topic')} may not be read"
-    if not kept:
+    if unauthorized:
+        return f"not known: the settings of {count(len(unauthorized), 'topic')} may not be read"
+    if not retention_ms:
         return "its topics delete nothing by age"
-    topic = min(kept, key=lambda each: kept[each])
-    share = _age_ms(described) / max(kept[topic], 1)
-    told = f"{span(kept[topic])} for {topic}, of which {share:.0%} is over"
-    if share < ALARM_SHARE:
-        return told
-    lost = "records may be deleted already" if share >= 1 else "then its records are deleted"
-    return f"{told}: {lost}, end it now or: {alter(servers, topic, 'retention.ms', -1)}"
+    topic = min(retention_ms, key=lambda item: retention_ms[item])
+    elapsed_fraction = _age_ms(description) / max(retention_ms[topic], 1)
+    summary = f"{span(retention_ms[topic])} for {topic}, of which {elapsed_fraction:.0%} is over"
+    if elapsed_fraction < ALARM_SHARE:
+        return summary
+    warning = (
+        "records may be deleted already"
+        if elapsed_fraction >= 1
+        else "then its records are deleted"
+    )
+    return f"{summary}: {warning}, end it now or: {alter(servers, topic, 'retention.ms', -1)}"
 
 
 async def _kept_ms(
-    cluster: Cluster, topics: Sequence[str], place: tuple[str, int]
+    cluster: Cluster, topics: Sequence[str], partition: tuple[str, int]
 ) -> tuple[dict[str, int], list[str]]:
-    """How long each topic keeps records, where that is limited, and the topics that do not say.
+    """Return each topic's finite `retention.ms`, and the topics whose settings are unreadable.
 
-    The leader of the partition at `place` is asked for all of them.
+    The leader of `partition` is queried for all topics.
     """
     names = ["cleanup.policy", "retention.ms"]
     request = requests.describe_settings(TOPIC, topics, names)
-    kept: dict[str, int] = {}
-    hidden: list[str] = []
-    leader = await leader_of(cluster, *place)
-    for found in (await cluster.ask(leader, request)).results:
-        values = {each.name: each.value for each in found.configs}
-        if found.error_code:
-            hidden.append(found.resource_name)
+    retention_ms: dict[str, int] = {}
+    unauthorized: list[str] = []
+    leader = await leader_of(cluster, *partition)
+    for result in (await cluster.ask(leader, request)).results:
+        values = {config.name: config.value for config in result.configs}
+        if result.error_code:
+            unauthorized.append(result.resource_name)
         elif "delete" in values["cleanup.policy"] and int(values["retention.ms"]) >= 0:
-            kept[found.resource_name] = int(values["retention.ms"])
-    return kept, hidden
+            retention_ms[result.resource_name] = int(values["retention.ms"])
+    return retention_ms, unauthorized

@@ -1,7 +1,7 @@
-"""Who waits behind an open transaction: where readers stop, and which consumer groups stand there.
+"""Find the offsets and consumer groups that an open transaction blocks.
 
-A reader with `read_committed` gets no record behind the first one of a transaction that is open, of
-whichever producer (KIP-98), so that other producers' records wait too.
+A `read_committed` consumer stops at the first record of any open transaction (KIP-98), so the
+records of other producers are delayed too.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from syncpoint.participants.kafka.operating.words import count
 
 OFFSETS_TOPIC = "__consumer_offsets"
 GROUPS_MAX = 50
-"""Where there are more, none is asked."""
+"""With more consumer groups than this, none is queried."""
 
 _GROUPS_SHOWN_MAX = 5
 
 
 class _Stop(msgspec.Struct):
-    """Where `read_committed` readers stop in a partition, its end, and where the branch begins.
+    """A partition's last stable offset and high watermark, and the branch's first offset.
 
-    `begins` is None where that may not be seen, and below 0 while nothing of it is written.
+    `branch_start` is None if unauthorized, and negative if the branch has written nothing.
     """
 
     at: int
@@ -39,46 +39,51 @@ class _Stop(msgspec.Struct):
 async def who_waits(
     cluster: Cluster, producer_id: int, partitions: Iterable[tuple[str, int]]
 ) -> list[tuple[str, str]]:
-    """A heading and a line for each partition that the open transaction of a producer has touched.
+    """Return a (heading, text) pair for each partition in a producer's open transaction.
 
-    Readers are those of `read_committed`. What cannot be found out is said; never raises for what
-    brokers do.
+    Broker failures are described in the text, not raised.
     """
-    places = [TopicPartition(*each) for each in sorted(partitions) if each[0] != OFFSETS_TOPIC]
-    found = await asyncio.gather(
-        *(_look(cluster, producer_id, each) for each in places), return_exceptions=True
+    data_partitions = [
+        TopicPartition(*touched) for touched in sorted(partitions) if touched[0] != OFFSETS_TOPIC
+    ]
+    results = await asyncio.gather(
+        *(_look(cluster, producer_id, touched) for touched in data_partitions),
+        return_exceptions=True,
     )
-    stops: dict[TopicPartition, _Stop] = {}
-    told: dict[TopicPartition, str] = {}
-    for place, stop in zip(places, found, strict=True):
-        if isinstance(stop, TransactionError):
-            told[place] = f"not known: {one_line(stop)}"
-        elif isinstance(stop, BaseException):
-            raise stop
+    offsets_by_partition: dict[TopicPartition, _Stop] = {}
+    descriptions: dict[TopicPartition, str] = {}
+    for partition, offsets in zip(data_partitions, results, strict=True):
+        if isinstance(offsets, TransactionError):
+            descriptions[partition] = f"not known: {one_line(offsets)}"
+        elif isinstance(offsets, BaseException):
+            raise offsets
         else:
-            stops[place] = stop
+            offsets_by_partition[partition] = offsets
     try:
-        groups, left_out = await _groups_before(cluster, stops)
+        groups, skip_reason = await _groups_before(cluster, offsets_by_partition)
     except TransactionError as error:
-        groups, left_out = {}, f"not known: {one_line(error)}"
-    for place, stop in stops.items():
-        told[place] = _line(stop, groups.get(place, {}))
-    lines = [(f"readers of {each.topic} {each.partition}", told[each]) for each in places]
-    if left_out:
-        lines.append(("consumer groups", left_out))
+        groups, skip_reason = {}, f"not known: {one_line(error)}"
+    for partition, offsets in offsets_by_partition.items():
+        descriptions[partition] = _line(offsets, groups.get(partition, {}))
+    lines = [
+        (f"readers of {touched.topic} {touched.partition}", descriptions[touched])
+        for touched in data_partitions
+    ]
+    if skip_reason:
+        lines.append(("consumer groups", skip_reason))
     return lines
 
 
 async def leader_of(cluster: Cluster, topic: str, number: int) -> int:
-    """The broker that leads a partition now; raises `KafkaUnavailable` when none does."""
+    """Return a partition's current leader. Raises `KafkaUnavailable` if it has none."""
     leader = (await cluster.topic(topic)).leaders.get(number)
     if leader is None:
-        raise KafkaUnavailable(f"partition {number} of {topic} has no leader just now")
+        raise KafkaUnavailable(f"partition {number} of {topic} currently has no leader")
     return leader
 
 
-async def _look(cluster: Cluster, producer_id: int, place: TopicPartition) -> _Stop:
-    topic, number = place
+async def _look(cluster: Cluster, producer_id: int, partition: TopicPartition) -> _Stop:
+    topic, number = partition
     leader = await leader_of(cluster, topic, number)
     ends = []
     for committed in (True, False):
@@ -87,53 +92,53 @@ async def _look(cluster: Cluster, producer_id: int, place: TopicPartition) -> _S
         if code:
             raise KafkaUnavailable(code_name(code))
         ends.append(offset)
-    answer = await cluster.ask(leader, messages.describe_producers({topic: [number]}))
-    ((_, ((_, code, _, producers),)),) = answer.topics
-    begins = [begins for each, _, _, _, _, begins in producers if each == producer_id]
-    return _Stop(ends[0], ends[1], None if code else max(begins, default=-1))
+    response = await cluster.ask(leader, messages.describe_producers({topic: [number]}))
+    ((_, ((_, code, _, producers),)),) = response.topics
+    starts = [starts for candidate, _, _, _, _, starts in producers if candidate == producer_id]
+    return _Stop(ends[0], ends[1], None if code else max(starts, default=-1))
 
 
 async def _groups_before(
-    cluster: Cluster, stops: Mapping[TopicPartition, _Stop]
+    cluster: Cluster, offsets_by_partition: Mapping[TopicPartition, _Stop]
 ) -> tuple[dict[TopicPartition, dict[str, int]], str]:
-    """By partition, the groups that have not come further than readers can, and where they stand.
+    """Return, by partition, the offsets of the groups at or before the last stable offset.
 
-    The text says why they were not looked for, if they were not.
+    The second value is the reason why the groups were not queried, or "".
     """
-    answers = await cluster.ask_every_broker(requests.list_groups)
-    if failed := [each.error_code for each in answers if each.error_code]:
+    responses = await cluster.ask_every_broker(requests.list_groups)
+    if failed := [response.error_code for response in responses if response.error_code]:
         raise KafkaUnavailable(f"a broker does not list its groups: {code_name(failed[0])}")
-    groups = sorted(name for each in answers for name, *_ in each.groups)
+    groups = sorted(name for response in responses for name, *_ in response.groups)
     if len(groups) > GROUPS_MAX:
-        return {}, f"not looked for: there are {len(groups)}"
-    wanted: dict[str, list[int]] = {}
-    for topic, number in stops:
-        wanted.setdefault(topic, []).append(number)
-    found: dict[TopicPartition, dict[str, int]] = {}
+        return {}, f"not queried: there are {len(groups)}"
+    topics: dict[str, list[int]] = {}
+    for topic, number in offsets_by_partition:
+        topics.setdefault(topic, []).append(number)
+    blocked: dict[TopicPartition, dict[str, int]] = {}
 
     async def ask(group: str) -> None:
-        request = messages.fetch_offsets(group, wanted)
+        request = messages.fetch_offsets(group, topics)
         for topic, numbers in (await cluster.ask_group_coordinator(group, request)).topics:
             for number, offset, _, _, code in numbers:
-                place = TopicPartition(topic, number)
-                if not code and 0 <= offset <= stops[place].at:
-                    found.setdefault(place, {})[group] = offset
+                partition = TopicPartition(topic, number)
+                if not code and 0 <= offset <= offsets_by_partition[partition].at:
+                    blocked.setdefault(partition, {})[group] = offset
 
     for failure in await asyncio.gather(*map(ask, groups), return_exceptions=True):
         if failure is not None:
             raise failure
-    return found, ""
+    return blocked, ""
 
 
-def _line(stop: _Stop, groups: Mapping[str, int]) -> str:
-    if stop.begins is not None and stop.begins < 0:
+def _line(offsets: _Stop, groups: Mapping[str, int]) -> str:
+    if offsets.begins is not None and offsets.begins < 0:
         return "they wait for nothing: nothing is written yet"
-    line = f"they stop at offset {stop.at}, {stop.end - stop.at} before the end"
-    if stop.begins is not None and stop.begins > stop.at:
-        line += f", behind an older transaction; this one begins at {stop.begins}"
+    line = f"they stop at offset {offsets.at}, {offsets.end - offsets.at} before the end"
+    if offsets.begins is not None and offsets.begins > offsets.at:
+        line += f", behind an older transaction; this one begins at {offsets.begins}"
     if groups:
-        shown = [f"{name} at {at}" for name, at in sorted(groups.items())[:_GROUPS_SHOWN_MAX]]
-        more = len(groups) - len(shown)
-        line += f"; groups: {', '.join(shown)}"
+        displayed = [f"{name} at {at}" for name, at in sorted(groups.items())[:_GROUPS_SHOWN_MAX]]
+        more = len(groups) - len(displayed)
+        line += f"; groups: {', '.join(displayed)}"
         line += f" and {count(more, 'other')}" if more else ""
     return line

@@ -1,4 +1,4 @@
-"""Words for people about Kafka: lengths of time, names, and the commands that mend a setting."""
+"""Format durations, lists of names and configuration commands for Kafka diagnostics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ NAMES_MAX = 5
 
 
 def alter(servers: str, topic: str, setting: str, value: object) -> str:
-    """The command that gives a topic a setting."""
+    """Return the command that changes a topic setting."""
     return (
         f"kafka-configs.sh --bootstrap-server {servers} --alter --entity-type topics "
         f"--entity-name {topic} --add-config {setting}={value}"
@@ -18,7 +18,7 @@ def alter(servers: str, topic: str, setting: str, value: object) -> str:
 
 
 def in_the_file(name: str, value: object) -> str:
-    """The cure for what can be set in the file only."""
+    """Return the instructions for a setting that can only be changed in `server.properties`."""
     return (
         f"{name}={value} in server.properties of every broker, then restart them one after the "
         "other"
@@ -26,17 +26,17 @@ def in_the_file(name: str, value: object) -> str:
 
 
 def span(milliseconds: float) -> str:
-    """A length of time for people, with the number that stands in the setting."""
+    """Format a duration, followed by its exact value in milliseconds."""
     if milliseconds < 0 or milliseconds == FOR_EVER_MS:
-        return f"for ever ({milliseconds:.0f} ms)"
+        return f"unlimited ({milliseconds:.0f} ms)"
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if milliseconds >= 2 * length:
             return f"{milliseconds / length:.3g} {unit} ({milliseconds:.0f} ms)"
     return f"{milliseconds:.0f} ms"
 
 
-def count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def names_of(names: Sequence[str]) -> str:
