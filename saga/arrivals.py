@@ -21,15 +21,15 @@ class Arrivals:
             event.sent: event for event in history if isinstance(event, Validated | SetAside)
         }
 
-    def deliver(self, sent: Sent, awaited_shape: bytes) -> Arrived:
-        """Return the answer for a saga function that receives `sent`."""
-        return Arrived(sent.id, sent.value, awaited_shape, self._outcomes.get(sent.id))
+    def deliver(self, sent: Sent, awaited_schema: bytes) -> Arrived:
+        """Return the response for a saga function that receives `sent`."""
+        return Arrived(sent.id, sent.value, awaited_schema, self._outcomes.get(sent.id))
 
 
-def with_outcome(arrived: Arrived, asked: Sequence[Asked]) -> Arrived:
+def with_outcome(delivered: Arrived, commands: Sequence[Asked]) -> Arrived:
     """Add the validation outcome that the saga function reported after it received the event."""
-    remarks = (request.remark for request in asked if isinstance(request, Told))
-    for remark in remarks:
-        if isinstance(remark, Validated | SetAside) and remark.sent == arrived.sent:
-            return msgspec.structs.replace(arrived, outcome=remark)
-    return arrived
+    events = (command.remark for command in commands if isinstance(command, Told))
+    for event in events:
+        if isinstance(event, Validated | SetAside) and event.sent == delivered.sent:
+            return msgspec.structs.replace(delivered, outcome=event)
+    return delivered

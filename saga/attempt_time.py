@@ -1,4 +1,4 @@
-"""The time that an attempt of a step has, and what it was waiting for when that was over."""
+"""The timeout of a step's attempt, with a diagnosis of what the attempt was waiting for."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ if TYPE_CHECKING:
 
 
 class AttemptTime:
-    """`async with` it as `asyncio.timeout`; the `TimeoutError` says what was waited for.
+    """Like `asyncio.timeout`, but the `TimeoutError` names what the attempt was waiting for.
 
-    `seconds` is None for an attempt that may take as long as it likes.
+    `seconds` is None for no timeout.
     """
 
     def __init__(self, seconds: float | None) -> None:
         self.transaction: GlobalTransaction | None = None
-        """The one in which the step works, once it has begun."""
+        """The step's transaction, once it has started."""
         self._seconds = seconds
         self._timer: asyncio.Timeout | None = None
         self._alarm: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> AttemptTime:
-        self._timer = timer = asyncio.Timeout(None)
-        await timer.__aenter__()
+        self._timer = timeout = asyncio.Timeout(None)
+        await timeout.__aenter__()
         if self._seconds is not None:
             loop = asyncio.get_running_loop()
             self._alarm = loop.call_later(self._seconds, self._look_then_cut)
@@ -39,17 +39,17 @@ class AttemptTime:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        timer, self._timer = self._timer, None
-        assert timer is not None
+        timeout, self._timer = self._timer, None
+        assert timeout is not None
         if self._alarm is not None:
             self._alarm.cancel()
         try:
-            await timer.__aexit__(kind, error, traceback)
+            await timeout.__aexit__(kind, error, traceback)
         except TimeoutError:
             waits = self.transaction.waits if self.transaction is not None else ()
             waits = waits or (seen_in(error) if error is not None else ())
-            told = ": ".join(filter(None, (f"it took longer than {self._seconds:g} s", *waits)))
-            raise TimeoutError(told) from error
+            message = ": ".join(filter(None, (f"it took longer than {self._seconds:g} s", *waits)))
+            raise TimeoutError(message) from error
 
     def _look_then_cut(self) -> None:
         if self.transaction is None:

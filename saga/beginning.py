@@ -1,8 +1,8 @@
-"""`asyncio.as_completed` begins what it is given in the order of the list, on a saga's loop.
+"""Make `asyncio.as_completed` start coroutines in list order on a saga's event loop.
 
-It puts the coroutines into a set first and begins them as they come out of it, in order of their
-addresses in memory; the next replay would begin them in another one. They cannot be given a hash of
-their own as tasks can, so the loop looks up the list that they came from.
+It puts them into a set and starts them in the order of their memory addresses, which differs
+between replays. Unlike tasks, coroutines cannot be given a hash, so the loop looks up the original
+list.
 """
 
 from __future__ import annotations
@@ -17,23 +17,26 @@ from syncpoint.coordinator.runtime import asyncio_compat
 
 
 def in_the_order_given(coroutine: object, function: str) -> Sequence[Coroutine[Any, Any, Any]]:
-    """All that `as_completed` begins together with this coroutine; nothing if it does not.
+    """Return the coroutines that `as_completed` is starting with this one; empty for other callers.
 
-    Called by `create_task` of the loop. `function` names the saga function in messages. Raises
-    `ConfigurationError` where the order is lost.
+    Must be called directly by the loop's `create_task`. `function` names the saga function in
+    messages.
+
+    Raises:
+        ConfigurationError: The argument of `as_completed` has no defined order.
     """
-    given = asyncio_compat.as_completed_argument(sys._getframe(2))
-    if given is None:
+    argument = asyncio_compat.as_completed_argument(sys._getframe(2))
+    if argument is None:
         return ()
-    together = [each for each in given if asyncio.iscoroutine(each)] if _is_listed(given) else []
-    if not any(each is coroutine for each in together):
+    batch = [item for item in argument if asyncio.iscoroutine(item)] if _is_listed(argument) else []
+    if not any(item is coroutine for item in batch):
         raise ConfigurationError(
-            f"{function} gave asyncio.as_completed() a {type(given).__name__}, whose coroutines it "
-            "begins in no certain order, so that a replay could take another way: give it a list "
-            "of coroutines or of tasks"
+            f"{function} gave asyncio.as_completed() a {type(argument).__name__}, whose coroutines "
+            "start in an undefined order, so a replay could take a different path: give it a "
+            "list of coroutines or of tasks"
         )
-    return together
+    return batch
 
 
-def _is_listed(given: object) -> bool:
-    return isinstance(given, list | tuple)
+def _is_listed(argument: object) -> bool:
+    return isinstance(argument, list | tuple)

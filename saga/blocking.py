@@ -1,4 +1,4 @@
-"""`sagas.blocking`: the verbs of `Sagas` for ordinary functions, as they type and return them."""
+"""`sagas.blocking`: the synchronous API of `Sagas`."""
 
 from __future__ import annotations
 
@@ -17,24 +17,48 @@ T = TypeVar("T")
 
 
 class BlockingSagas:
-    """Made by `Sagas`. Every thread may use it at once; `event` is for saga functions."""
+    """Thread-safe synchronous versions of the methods of `Sagas`."""
 
     def __init__(self, sagas: Sagas, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         self._sagas = sagas
         self._wait = wait
 
     def __call__(self, handle: Handle[Any]) -> BlockingHandle[Any]:
-        """The handle for a thread without an event loop."""
+        """Wrap a handle for use in a thread without an event loop.
+
+        Args:
+            handle: The asynchronous handle.
+
+        Returns:
+            A blocking handle for the same saga.
+        """
         return StartedBlocking(handle, self._wait)
 
     def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
     ) -> None:
-        """As `Sagas.send`."""
+        """Send an event to a saga and block until it is recorded.
+
+        Args:
+            saga_id: The saga's id.
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key. Events with the same name and key are delivered once.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.send`.
+        """
         self._wait(self._sagas.send(saga_id, event, value, key=key))
 
     def handle(self, saga_id: str) -> BlockingHandle[Any]:
-        """As `Sagas.handle`."""
+        """Get a blocking handle for a saga by id; see `Sagas.handle`.
+
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            A handle whose methods raise `NoSuchSaga` if the saga does not exist.
+        """
         return self(self._sagas.handle(saga_id))
 
     @overload
@@ -47,7 +71,20 @@ class BlockingSagas:
     def event(self, name: str, kind: Any, *, timeout: float | None = None) -> Any: ...
 
     def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
-        """As `Sagas.event`, in a saga function that is an ordinary function."""
+        """Wait for an external event in a synchronous saga function; see `Sagas.event`.
+
+        Args:
+            name: The event's name.
+            kind: The type of its value. By default the value is returned as plain data.
+            timeout: Seconds to wait, or None to wait indefinitely.
+
+        Returns:
+            The event's value.
+
+        Raises:
+            TimeoutError: No event arrived within `timeout`.
+            TransactionError: The caller is not a synchronous saga function.
+        """
         if within.is_in_a_coroutine():
             raise TransactionError(
                 f"this saga function is a coroutine function: await sagas.event({name!r})"

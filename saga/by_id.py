@@ -15,7 +15,7 @@ from syncpoint.saga.started import Started
 
 
 class ById:
-    """See `saga.handles.Handle`. The log is asked each time which saga it is."""
+    """A `Handle` for a saga known only by its id. Each call looks the run up in the log."""
 
     def __init__(
         self,
@@ -52,9 +52,9 @@ class ById:
         await (await self._found()).cancel(reason)
 
     async def _found(self) -> Started:
-        """Raises `NoSuchSaga`."""
+        """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
         start = (await find_own(self._engine().journal, self._id, self._services.name)).start
         saga = self._definitions.functions.get(start.definition)
         if saga is not None and self._services.why_another(body_of(start).service, saga):
-            saga = None  # a function of the same name
+            saga = None  # another service's function with the same name
         return Started(self._engine, self._definitions, saga, self._id, start.saga, start.run)

@@ -1,7 +1,7 @@
-"""Calls steps and compensations, each in its manner, and closes what may still be under way.
+"""Execute steps and compensations according to their mode, and fence attempts in progress.
 
-Whatever a function raises is an answer. An outage of the log or of a participant says nothing about
-the step, and counts as no attempt.
+Any exception from a function becomes an outcome. An outage of the log or of a participant says
+nothing about the step, and does not use up an attempt.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from syncpoint.saga.events import Call, Close, NotNow, StepAnswered
 from syncpoint.saga.format_marker import MarkerWriter
 from syncpoint.saga.model import DeclaredError, Manner, Operation, Result
 from syncpoint.saga.network import is_of_the_network
-from syncpoint.saga.operation import Operation as TransactionalWork
+from syncpoint.saga.operation import Operation as TransactionalOperation
 from syncpoint.saga.options import NETWORK_ATTEMPTS
 from syncpoint.saga.raised import failure_of
 from syncpoint.saga.signature import Function
@@ -46,29 +46,29 @@ from syncpoint.saga.working import NOTHING, NeverAwaited, Working
 logger = logging.getLogger("syncpoint.sagas")
 
 PAUSE_SECONDS_MOST = 30.0
-"""Between two attempts of a step, or of a compensation."""
+"""Maximum seconds between two attempts of a step or of a compensation."""
 
 DOUBLINGS_MOST = 100
-"""Of the pause, since a step that has failed for days has done so thousands of times."""
+"""Bounds the backoff exponent, since a step that fails for days does so thousands of times."""
 
 SHORT_MOST = 10
-"""After so many failures, minutes, what is short counts as a failure like any other."""
+"""After this many failures, which take minutes, a resource shortage is an ordinary failure."""
 
 
 class CannotCall(Exception):
-    """This process does not have the step as the journal knows it. Others may go on."""
+    """This process lacks a definition that matches the recorded step. Another one may have it."""
 
 
 class ResultNotRecorded(TransactionError):
-    """A step has returned what its annotation does not allow, or too much."""
+    """A step's result does not match its annotation, or is too large."""
 
 
 _FINAL = (ResultNotRecorded, NeverAwaited)
-"""What the function would do again if it were called again."""
+"""Errors that would recur at every retry."""
 
 
 class Calls:
-    """Performs the calls of all sagas of one open coordinator."""
+    """Executes the steps and compensations of all sagas of one open coordinator."""
 
     def __init__(
         self, coordinator: Coordinator, definitions: Definitions, threads: Threads, clock: Clock
@@ -80,14 +80,14 @@ class Calls:
         self._in_threads: set[asyncio.Task[Any] | None] = set()
 
     async def call(self, run: RunId, call: Call, marker: MarkerWriter) -> StepAnswered | NotNow:
-        """What came of it. Waits first if the step has failed, and for a thread if it needs one.
+        """Run one attempt, after the backoff and once a thread is free if one is needed.
 
-        To be called in a task, and a context, of its own. Raises `CannotCall`.
+        The caller must provide a dedicated task and context. Raises `StepUnavailable`.
         """
         step = self._step(call)
         if call.failures:
-            pause = pause_before(step.options.backoff, call.failures)
-            await self.clock.pause(random.uniform(pause / 2, pause))
+            delay = pause_before(step.options.backoff, call.failures)
+            await self.clock.pause(random.uniform(delay / 2, delay))
         if _called(call, step).is_coroutine:
             return await self._attempt(run, call, step, None, marker)
         worker = await self._threads.one()
@@ -104,20 +104,20 @@ class Calls:
         worker: Worker | None,
         marker: MarkerWriter,
     ) -> StepAnswered | NotNow:
-        answered = partial(StepAnswered, call.started.step, call.operation)
-        working = _working(run, call, step)
-        working.coordinator, working.worker = self._coordinator, worker
-        working.marker = marker
+        completed = partial(StepAnswered, call.started.step, call.operation)
+        context = _working(run, call, step)
+        context.coordinator, context.worker = self._coordinator, worker
+        context.marker = marker
         try:
-            async with AttemptTime(self._seconds(call, step)) as working.time:
-                return answered(
-                    Result(await self._perform(call, step, working, worker)), self.clock.now_ms()
+            async with AttemptTime(self._seconds(call, step)) as context.time:
+                return completed(
+                    Result(await self._perform(call, step, context, worker)), self.clock.now_ms()
                 )
         except (CannotCall, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
-        except BaseException as error:  # sys.exit() would end one worker after the other
+        except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
             if call.operation is Operation.STEP and isinstance(error, step.errors.classes):
-                return answered(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
+                return completed(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
             say_failed(run, call, error)
             if is_short(error) and (
                 call.failures < SHORT_MOST or call.operation is Operation.COMPENSATION
@@ -125,32 +125,34 @@ class Calls:
                 return NotNow(call.started.step, call.operation)
             counts = not (self._is_outage(error) or _is_passing(call, step, error))
             is_final = isinstance(error, _FINAL)
-            return answered(failure_of(error), self.clock.now_ms(), counts, is_final)
+            return completed(failure_of(error), self.clock.now_ms(), counts, is_final)
 
     def stop(self, task: asyncio.Task[None]) -> None:
-        """Cancel what makes a call, unless a thread is at it: nobody can stop that.
+        """Cancel the task of a call, unless it is a plain step running in a thread.
 
-        Its end is waited for, since what it did after its compensation would stay.
+        A thread cannot be stopped, so it is awaited: work that it did after its compensation would
+        remain.
         """
         if task not in self._in_threads:
             task.cancel()
 
-    async def close(self, run: RunId, close: Close) -> bytes | None:
-        """The result of the call that took effect; None: none did, and none will.
+    async def close(self, run: RunId, action: Close) -> bytes | None:
+        """Fence an operation; return the result of the call that took effect, or None if none will.
 
-        Raises `TransactionError` when the log or the database does not answer: ask again.
+        Raises:
+            TransactionError: The log or the database did not respond. Retrying is safe.
         """
-        step = close.started.step
-        if close.attempt is not None:
-            claim = step_claim(run, step, close.operation)
-            work = TransactionalWork(self._coordinator, claim)
-            happened = await work.decide(close.attempt)
-            if happened is None:
+        step = action.started.step
+        if action.attempt is not None:
+            claim = step_claim(run, step, action.operation)
+            operation = TransactionalOperation(self._coordinator, claim)
+            committed = await operation.decide(action.attempt)
+            if committed is None:
                 return None
-            await work.until_ended(happened)
-            return happened.result
-        barriers = self._barriers(close.started.kind.resource)
-        result = await barriers.close(BarrierRow(run, step, close.operation))
+            await operation.until_ended(committed)
+            return committed.result
+        barriers = self._barriers(action.started.kind.resource)
+        result = await barriers.close(BarrierRow(run, step, action.operation))
         return None if result is None else self._decode_barrier_result(result)
 
     def _decode_barrier_result(self, stored: bytes) -> bytes:
@@ -163,7 +165,7 @@ class Calls:
         return step
 
     def _seconds(self, call: Call, step: StepFunction[..., Any, Any]) -> float | None:
-        """The deadline of an attempt; only a plain step may take as long as it likes."""
+        """Return the timeout of an attempt. Only a plain step can be without one."""
         if step.options.timeout is None and call.started.kind.manner is not Manner.PLAIN:
             return self._coordinator.settings.timeout
         return step.options.timeout
@@ -172,10 +174,10 @@ class Calls:
         self,
         call: Call,
         step: StepFunction[..., Any, Any],
-        working: Working,
+        context: Working,
         worker: Worker | None,
     ) -> Coroutine[Any, Any, bytes]:
-        """What does the work, and returns its result as it is recorded."""
+        """Return a coroutine that runs the operation and returns its encoded result."""
         try:
             if call.operation is Operation.STEP:
                 function = step.bind(call.started.arguments)
@@ -183,17 +185,17 @@ class Calls:
                 function = step.bind_compensation(call.result, call.started.arguments)
         except TransactionError as error:
             raise CannotCall(str(error)) from error
-        body = _Body(function, worker, working)
-        working.begin()
+        body = _Body(function, worker, context)
+        context.begin()
         match call.started.kind.manner:
             case Manner.PLAIN if worker is None:
                 return body.run()
             case Manner.PLAIN:
                 return self._in_a_thread(body)
             case Manner.BARRIER:
-                return self._behind_barrier(call, working, body)
+                return self._behind_barrier(call, context, body)
             case Manner.TRANSACTIONAL:
-                return self._in_transaction(call, working, body)
+                return self._in_transaction(call, context, body)
 
     async def _in_a_thread(self, body: _Body) -> bytes:
         task = asyncio.current_task()
@@ -203,42 +205,44 @@ class Calls:
         finally:
             self._in_threads.remove(task)
 
-    async def _behind_barrier(self, call: Call, working: Working, body: _Body) -> bytes:
+    async def _behind_barrier(self, call: Call, context: Working, body: _Body) -> bytes:
         timeout = self._seconds(call, self._step(call))
         assert timeout is not None
         barriers = self._barriers(call.started.kind.resource)
-        row = BarrierRow(working.run, working.step, working.operation)
-        working.enter = await barriers.barrier(row, timeout=timeout)
+        row = BarrierRow(context.run, context.step, context.operation)
+        context.enter = await barriers.barrier(row, timeout=timeout)
         try:
             await body.run()
-        except OperationOver as over:
-            if over.result is None:
-                raise TransactionError(f"{working.name} is closed: it can happen no more") from None
-            return self._decode_barrier_result(over.result)
-        if working.kept is None:
+        except OperationOver as repeat:
+            if repeat.result is None:
+                raise TransactionError(
+                    f"{context.name} has been fenced: it can no longer take effect"
+                ) from None
+            return self._decode_barrier_result(repeat.result)
+        if context.kept is None:
             raise ConfigurationError(
-                f"{working.name} opened no barrier, so it is not known whether it happened: do "
+                f"{context.name} opened no barrier, so it is not known whether it happened: do "
                 "its work in `async with sagas.barrier(connection) as row:`"
             )
-        return working.kept
+        return context.kept
 
-    async def _in_transaction(self, call: Call, working: Working, body: _Body) -> bytes:
-        marker = working.marker
+    async def _in_transaction(self, call: Call, context: Working, body: _Body) -> bytes:
+        marker = context.marker
         assert call.attempt is not None and marker is not None
-        claim = step_claim(working.run, working.step, working.operation)
-        work, attempt = TransactionalWork(self._coordinator, claim), call.attempt
+        claim = step_claim(context.run, context.step, context.operation)
+        operation, attempt = TransactionalOperation(self._coordinator, claim), call.attempt
         timeout = self._coordinator.settings.timeout_max  # the call's own deadline is earlier
         if body.worker is None:
-            async with work.attempt(attempt, timeout=timeout) as transaction:
-                working.time.transaction = transaction
+            async with operation.attempt(attempt, timeout=timeout) as transaction:
+                context.time.transaction = transaction
                 result = await body.run()
                 await marker.protect(result)
                 transaction.attach(result)
             return result
 
         def in_transaction() -> bytes:
-            with work.attempt_blocking(attempt, timeout=timeout) as transaction:
-                working.time.transaction = transaction
+            with operation.attempt_blocking(attempt, timeout=timeout) as transaction:
+                context.time.transaction = transaction
                 result = body.call()
                 marker.protect_blocking(result)
                 transaction.attach(result)
@@ -247,11 +251,13 @@ class Calls:
         return await body.worker.call(in_transaction)
 
     def _barriers(self, name: str) -> Barriers:
-        """Raises `ConfigurationError` for what is no such database, and an outage if it is away."""
+        """Return a participant's barriers. Raises a retryable error if it is not yet reachable."""
         participant: object = self._coordinator.engine().participants.get(name)
         if isinstance(participant, HasBarriers):
             return participant.barriers
-        if participant is None and name in (each.name for each in self._coordinator.participants):
+        if participant is None and name in (
+            configured.name for configured in self._coordinator.participants
+        ):
             raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
         raise no_barriers(name)
 
@@ -261,23 +267,27 @@ class Calls:
             return True
         participants = self._coordinator.engine().participants.values()
         return any(
-            each.barriers.is_outage(error) for each in participants if isinstance(each, HasBarriers)
+            participant.barriers.is_outage(error)
+            for participant in participants
+            if isinstance(participant, HasBarriers)
         )
 
 
 def _is_passing(call: Call, step: StepFunction[..., Any, Any], error: BaseException) -> bool:
-    """A failure of the network does not end a step, unless its author has said how many do."""
-    is_patient = call.operation is Operation.STEP and step.options.attempts is None
-    return is_patient and call.failures + 1 < NETWORK_ATTEMPTS and is_of_the_network(error)
+    """Return whether this is a network error to retry for free, as for steps without `attempts`."""
+    uses_default_retries = call.operation is Operation.STEP and step.options.attempts is None
+    return (
+        uses_default_retries and call.failures + 1 < NETWORK_ATTEMPTS and is_of_the_network(error)
+    )
 
 
 def pause_before(backoff: float, failures: int) -> float:
-    """How many seconds to wait at most before the next attempt, after so many failures."""
+    """Return the maximum delay in seconds before the next attempt."""
     return min(backoff * 2.0 ** min(failures - 1, DOUBLINGS_MOST), PAUSE_SECONDS_MOST)
 
 
 def say_failed(run: RunId, call: Call, error: BaseException) -> None:
-    """Its text may quote what the service works on, and belongs to the journal alone."""
+    """Log a failed attempt without the exception's message, which may contain user data."""
     message = "saga run %s: the %s of %s raised %s, failure number %d, at %s"
     fields = {
         "run": run,
@@ -291,15 +301,15 @@ def say_failed(run: RunId, call: Call, error: BaseException) -> None:
 
 
 def no_barriers(name: str) -> ConfigurationError:
-    """What a step is told that names something else as its barrier."""
+    """Create the error for a step whose `barrier` is not a participant with barriers."""
     return ConfigurationError(
-        f"{name} is no database with barriers of this coordinator: name it in "
+        f"{name} is not a database with barriers in this coordinator: list it in "
         "Coordinator(participants=[...])"
     )
 
 
 def _called(call: Call, step: StepFunction[..., Any, Any]) -> Function:
-    """The function that it calls: the step's, or its compensation."""
+    """Return the function to call: the step or its compensation."""
     return step if call.operation is Operation.STEP or step.undo is None else step.undo
 
 
@@ -311,23 +321,23 @@ def _working(run: RunId, call: Call, step: StepFunction[..., Any, Any]) -> Worki
 
 
 class _Body:
-    """What a service wrote, ready to be called; an ordinary function has a `worker`."""
+    """A step or compensation bound to its arguments. A synchronous one has a `worker`."""
 
     def __init__(
-        self, function: Callable[[], Any], worker: Worker | None, working: Working
+        self, function: Callable[[], Any], worker: Worker | None, context: Working
     ) -> None:
         self.worker = worker
         self._function = function
-        self._working = working
+        self._working = context
 
     async def run(self) -> bytes:
-        """Call it on the event loop, or in a thread; returns its result as it is recorded."""
+        """Call the function on the event loop or in its thread, and return the encoded result."""
         if self.worker is None:
             return self._encoded(await self._function())
         return await self.worker.call(self.call)
 
     def call(self) -> bytes:
-        """The same for an ordinary function, in the thread of the caller."""
+        """Call a synchronous function in the current thread, and return the encoded result."""
         return self._encoded(self._function())
 
     def _encoded(self, value: Any) -> bytes:

@@ -1,7 +1,7 @@
-"""A declared exception with what it carries <-> what the journal keeps of it.
+"""Encode the arguments and attributes of a declared exception, and restore them.
 
-Its arguments and attributes come back by their annotations in its `__init__` and its class, and
-plain values without any. Of everything else only the text is kept, and who uses it is told so.
+They are decoded by the annotations of the exception's class and its `__init__`; plain values need
+none. Of any other value only the text is stored, and using it raises an error that explains this.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from syncpoint.coordinator.values.plain import read_model, write_model
 TEXT_CHARACTERS_MAX = 2000
 
 _PLAIN = {
-    each.__name__: each
-    for each in (
+    cls.__name__: cls
+    for cls in (
         *(str, int, float, bool, bytes, list, dict, tuple, set, frozenset),
         *(Decimal, UUID, datetime, date, time, timedelta),
     )
@@ -30,10 +30,12 @@ _ONLY_TEXT = "text"
 
 
 class Kept(msgspec.Struct, omit_defaults=True):
-    """`error` is the name of its class.
+    """The stored form of a declared exception.
 
-    `kinds` says how a part is read that would not come back by its annotation: the name of a plain
-    type, or `_ONLY_TEXT`. Its keys are the names of attributes, and "0", "1" ... for arguments.
+    Attributes:
+        error: The name of its class.
+        kinds: For each part that its annotation would not restore, the name of a built-in type or
+            `_TEXT_ONLY`. The keys are attribute names, and "0", "1", ... for arguments.
     """
 
     error: str
@@ -43,16 +45,16 @@ class Kept(msgspec.Struct, omit_defaults=True):
 
     @property
     def text(self) -> str:
-        return ", ".join(str(msgspec.json.decode(each)) for each in self.args)
+        return ", ".join(str(msgspec.json.decode(argument)) for argument in self.args)
 
 
 class OnlyText:
-    """In place of what could not be recorded: it is shown as that was, and cannot be used."""
+    """Placeholder for a value that could not be recorded. It prints like the original."""
 
-    def __init__(self, text: str, what: str) -> None:
+    def __init__(self, text: str, subject: str) -> None:
         self._text = text
         self._why = (
-            f"{what} was {text:.80}, of which only the text was recorded: annotate it in the "
+            f"{subject} was {text:.80}, of which only the text was recorded: annotate it in the "
             "__init__ of the exception, with a class that its module knows, or carry plain values"
         )
 
@@ -64,7 +66,7 @@ class OnlyText:
 
 
 def take_apart(error: Exception) -> Kept:
-    """What the journal keeps of it."""
+    """Convert an exception to its stored form."""
     annotations = _annotations(type(error))
     kinds: dict[str, str] = {}
 
@@ -76,81 +78,88 @@ def take_apart(error: Exception) -> Kept:
 
     return Kept(
         type(error).__name__,
-        [recorded(str(place), each) for place, each in enumerate(error.args)],
-        {name: recorded(name, each) for name, each in _attributes(error).items()},
+        [recorded(str(index), part) for index, part in enumerate(error.args)],
+        {name: recorded(name, part) for name, part in _attributes(error).items()},
         kinds,
     )
 
 
-def make_again(kind: type[Exception], kept: Kept) -> Exception:
-    """An exception of that class as it was taken apart; raises what its own code raises."""
+def make_again(kind: type[Exception], payload: Kept) -> Exception:
+    """Reconstruct an exception of class `kind`. Errors from the class's own code propagate."""
     annotations = _annotations(kind)
 
-    def read(name: str, what: str, data: msgspec.Raw) -> Any:
-        if kept.kinds.get(name) == _ONLY_TEXT:
-            return OnlyText(msgspec.json.decode(data), f"{what} of {kind.__name__}")
-        return _read(data, kept.kinds.get(name, ""), annotations.get(name))
+    def read(name: str, subject: str, data: msgspec.Raw) -> Any:
+        if payload.kinds.get(name) == _ONLY_TEXT:
+            return OnlyText(msgspec.json.decode(data), f"{subject} of {kind.__name__}")
+        return _read(data, payload.kinds.get(name, ""), annotations.get(name))
 
-    args = [read(str(place), f"argument {place}", each) for place, each in enumerate(kept.args)]
-    error = kind.__new__(kind, *args)  # its __init__ may want others than it keeps
-    attributes = {name: read(name, name, each) for name, each in kept.fields.items()}
+    args = [read(str(index), f"argument {index}", part) for index, part in enumerate(payload.args)]
+    error = kind.__new__(kind, *args)  # __init__ may take other arguments than `args`
+    attributes = {name: read(name, name, part) for name, part in payload.fields.items()}
     for name, value in {"args": tuple(args), **attributes}.items():
-        object.__setattr__(error, name, value)  # also of a frozen dataclass
+        object.__setattr__(error, name, value)  # also works for a frozen dataclass
     return error
 
 
 def text_of(value: object) -> str:
-    """Its text, and for a group of exceptions those of all that are in it; of limited length."""
+    """Return a truncated, encodable `str(value)`, including the members of an exception group."""
     try:
         text = str(value)
         if isinstance(value, BaseExceptionGroup):
             text += ": " + "; ".join(f"{type(e).__name__}: {text_of(e)}" for e in value.exceptions)
-    except Exception as own:
-        text = f"its text cannot be told: {own!r}"
-    text = text.encode("utf-8", "backslashreplace").decode()  # names of files may hold anything
+    except Exception as error:
+        text = f"str() failed: {error!r}"
+    text = text.encode("utf-8", "backslashreplace").decode()  # file names may contain surrogates
     return text if len(text) <= TEXT_CHARACTERS_MAX else text[: TEXT_CHARACTERS_MAX - 1] + "…"
 
 
 def _recorded(value: object, annotation: Any) -> tuple[msgspec.Raw, str]:
-    """A part as JSON, and how it is to be read, as in `Kept.kinds`; nothing: by its annotation."""
+    """Return a value as JSON with its `ExceptionPayload.kinds` entry; empty if none is needed."""
     try:
         data = msgspec.Raw(msgspec.json.encode(value, enc_hook=write_model))
         for kind in ("", type(value).__name__):
             copy = _read(data, kind, annotation)
             if type(copy) is type(value) and copy == value:
                 return data, kind
-    except Exception:  # its own code may say no
+    except Exception:  # the value's own code may raise
         pass
-    # A text may have characters that JSON has not: escaped it is still one.
+    # A string that is not valid JSON text is still restored as a string, with escapes.
     kind = "str" if isinstance(value, str) else _ONLY_TEXT
     return msgspec.Raw(msgspec.json.encode(text_of(value))), kind
 
 
 def _read(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
-    wanted = _PLAIN.get(kind, Any) if kind else annotation or Any
+    target_type = _PLAIN.get(kind, Any) if kind else annotation or Any
     try:
-        return msgspec.json.decode(data, type=wanted, dec_hook=read_model)
-    except (TypeError, ValueError):  # it is a text, say, that was made of what is annotated
+        return msgspec.json.decode(data, type=target_type, dec_hook=read_model)
+    except (TypeError, ValueError):  # for example, a string that __init__ derived from the argument
         return msgspec.json.decode(data)
 
 
 def _attributes(error: Exception) -> dict[str, Any]:
-    """Those in `__slots__` too."""
+    """Return an exception's attributes, including those in `__slots__`."""
     slots = [
         name
-        for each in type(error).__mro__
-        for name, member in vars(each).items()
+        for cls in type(error).__mro__
+        for name, member in vars(cls).items()
         if isinstance(member, MemberDescriptorType) and not name.startswith("__")
     ]
     return {**{name: getattr(error, name) for name in slots if hasattr(error, name)}, **vars(error)}
 
 
 def _annotations(kind: type[Exception]) -> dict[str, Any]:
-    """Those of its attributes and of what it is made from, the latter also by their places."""
-    made = kind.__init__ if inspect.isfunction(kind.__init__) else None  # Exception takes anything
+    """Return the annotations of attributes and `__init__` parameters, the latter also by index."""
+    initializer = (
+        kind.__init__ if inspect.isfunction(kind.__init__) else None
+    )  # Exception takes anything
     try:
-        known = {**({} if made is None else get_type_hints(made)), **get_type_hints(kind)}
-        parameters = [] if made is None else list(inspect.signature(made).parameters)[1:]
+        hints = {
+            **({} if initializer is None else get_type_hints(initializer)),
+            **get_type_hints(kind),
+        }
+        parameters = (
+            [] if initializer is None else list(inspect.signature(initializer).parameters)[1:]
+        )
     except Exception:  # an annotation may name what only type checkers import
         return {}
-    return {**known, **{str(place): known.get(name) for place, name in enumerate(parameters)}}
+    return {**hints, **{str(index): hints.get(name) for index, name in enumerate(parameters)}}

@@ -7,41 +7,41 @@ from syncpoint.saga.model import ChildLinked, ChildStart, Result, StepAnswer
 from syncpoint.saga.next_move import Move
 
 
-def may_start(course: Course, link: ChildLinked) -> bool:
+def may_start(state: Course, link: ChildLinked) -> bool:
     """Return whether the step may still start this child. A detached child may always start."""
-    step = course.steps.get(link.step)
+    step = state.steps.get(link.step)
     if step is None:
         return False
-    is_abandoned = course.cause is not None or step.is_given_up or step.undone
+    is_abandoned = state.cause is not None or step.is_given_up or step.undone
     return link.detached or not (is_abandoned or step.undo is not None)
 
 
-def should_record(course: Course, link: ChildLinked) -> bool:
+def should_record(state: Course, link: ChildLinked) -> bool:
     """Return whether the link is new and its child may start."""
-    return (link.step, link.saga) not in course.children.links and may_start(course, link)
+    return (link.step, link.saga) not in state.children.links and may_start(state, link)
 
 
 def children_to_stop(
-    course: Course, step: Step, move: Move, answer: StepAnswer | None
+    state: Course, step: Step, action: Move, outcome: StepAnswer | None
 ) -> list[ChildLinked]:
-    """Return the attached children of a step that must be cancelled, given its next move."""
-    links = course.children.attached.get(step.id, {}).values()
-    if _discards_work(move, answer) or (course.cause is not None and step.has_ended):
+    """Return the attached children of a step that must be cancelled, given its next action."""
+    links = state.children.attached.get(step.id, {}).values()
+    if _discards_work(action, outcome) or (state.cause is not None and step.has_ended):
         return list(links)
-    if course.cause is None and not step.is_given_up:
+    if state.cause is None and not step.is_given_up:
         return []
     # The call may still run, and a thread that waits for its child ends only after that child.
     # A child that starts with the step's commit may not exist yet.
     return [link for link in links if link.start is not ChildStart.WITH_STEP or step.undo]
 
 
-def waits_for_children(course: Course, step: Step, move: Move, answer: StepAnswer | None) -> bool:
-    """Return whether the step's next move must wait until children have ended."""
-    attached = course.children.attached
-    if move is Move.COMPENSATE and course.cause is not None:
+def waits_for_children(state: Course, step: Step, action: Move, outcome: StepAnswer | None) -> bool:
+    """Return whether the step's next action must wait until children have ended."""
+    attached = state.children.attached
+    if action is Move.COMPENSATE and state.cause is not None:
         return bool(attached)
-    return step.id in attached and _discards_work(move, answer)
+    return step.id in attached and _discards_work(action, outcome)
 
 
-def _discards_work(move: Move, answer: StepAnswer | None) -> bool:
-    return move is Move.COMPENSATE or (move is Move.END and not isinstance(answer, Result))
+def _discards_work(action: Move, outcome: StepAnswer | None) -> bool:
+    return action is Move.COMPENSATE or (action is Move.END and not isinstance(outcome, Result))

@@ -108,24 +108,24 @@ class ChildStopper:
         run = await find_run(self._journal, saga.link.saga) or await self._prevent_start(saga)
         if run is None or run.is_forgotten or not is_child(run, saga.parent.run, saga.link):
             return True
-        saga.run, course = run, saga.course
+        saga.run, state = run, saga.course
         while True:
-            course.take(await read_entries(self._journal, run.start.run, course.entries))
-            if course.done is not None:
-                self._take_outcome(saga, run, course.done)
+            state.take(await read_entries(self._journal, run.start.run, state.entries))
+            if state.done is not None:
+                self._take_outcome(saga, run, state.done)
                 return True
             request = self._cancellation(saga)
             if request is None:
-                saga.blocked = _why_blocked(saga.link.saga, course)
+                saga.blocked = _why_blocked(saga.link.saga, state)
                 return False
-            entry = self._encode(request, run.start.run, course.entries)
-            recorded = await self._journal.append(run.start.run, course.entries, entry)
+            entry = self._encode(request, run.start.run, state.entries)
+            recorded = await self._journal.append(run.start.run, state.entries, entry)
             if recorded is None:
                 return True
             saga.is_cancel_requested |= recorded == entry
 
     def _cancellation(self, saga: _Descendant) -> JournalEvent | None:
-        """Return the event that turns the saga back; None if unnecessary or impossible now."""
+        """Return the event that cancels the saga; None if that is unnecessary or impossible now."""
         if not saga.cancel:
             return None
         if saga.course.parked:
@@ -139,9 +139,9 @@ class ChildStopper:
             step = StepId(f"{skipped.step} of child saga {run.start.saga}")
             self.skipped.append(msgspec.structs.replace(skipped, step=step))
         if done.state is State.COMPLETED:
-            course = saga.course
-            cancel = saga.cancel and course.pivot is None
-            for links in course.children.attached.values():
+            state = saga.course
+            cancel = saga.cancel and state.pivot is None
+            for links in state.children.attached.values():
                 self._unfinished += [
                     _Descendant(run.start, link, True, cancel) for link in links.values()
                 ]
@@ -173,9 +173,9 @@ class ChildStopper:
         return codec.encode(entry, run=run, number=number)
 
 
-def _why_blocked(saga: str, course: Course) -> str:
-    if course.parked:
+def _why_blocked(saga: str, state: Course) -> str:
+    if state.parked:
         return f"child saga {saga} is parked and cannot be cancelled"
-    if course.state is State.FAILED_TO_COMPENSATE:
+    if state.state is State.FAILED_TO_COMPENSATE:
         return f"child saga {saga} failed to compensate"
     return ""

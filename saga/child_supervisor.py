@@ -86,14 +86,14 @@ class ChildSupervisor:
 
     def update(self) -> None:
         """Act on the parent's state; call this after it has changed or the driver has ended."""
-        course, is_over = self._driver.core.course, self._driver.is_over
+        state, is_stopped = self._driver.core.course, self._driver.is_over
         for recorded, link in self._linking.items():
-            is_allowed = not is_over and may_start(course, link)
-            is_written = (link.step, link.saga) in course.children.written
+            is_allowed = not is_stopped and may_start(state, link)
+            is_written = (link.step, link.saga) in state.children.written
             if (is_written or not is_allowed) and not recorded.done():
                 recorded.set_result(is_allowed)
         for key in list(self._stopping):
-            if is_over or not course.children.is_attached(key):
+            if is_stopped or not state.children.is_attached(key):
                 self._stopping.pop(key).cancel()
 
     async def _stop(self, link: ChildLinked) -> None:
@@ -103,8 +103,8 @@ class ChildSupervisor:
             self._on_error(error)
 
     async def _wait_until_stopped(self, link: ChildLinked) -> None:
-        engine, course = self._engine, self._driver.core.course
-        succeeded = course.steps[link.step].result is not None
+        engine, state = self._engine, self._driver.core.course
+        succeeded = state.steps[link.step].result is not None
         stopper = ChildStopper(
             engine.journal,
             engine.clock,
@@ -127,7 +127,7 @@ class ChildSupervisor:
                 ended = ChildEnded(link.step, link.saga, tuple(stopper.skipped))
                 self._driver.post(ChildNoted(ended))
                 return
-            if stopper.blocked != course.children.blocked.get((link.step, link.saga), ""):
+            if stopper.blocked != state.children.blocked.get((link.step, link.saga), ""):
                 self._driver.post(ChildNoted(ChildBlocked(link.step, link.saga, stopper.blocked)))
             if runs := stopper.runs:
                 await engine.until_told(runs[0], interval)

@@ -11,7 +11,7 @@ ChildKey = tuple[StepId, str]
 
 
 class Children:
-    """The fold of a journal's child records; part of `Course`.
+    """The fold of a journal's child records; part of `SagaJournalState`.
 
     Attributes:
         links: Every link, in journal order. The first link of a key counts.

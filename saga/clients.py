@@ -1,6 +1,6 @@
-"""What reaches other services, databases and programs, by the names of well-known libraries.
+"""The functions and classes of well-known libraries that access services, databases or programs.
 
-Exceptions, urls, composed SQL and the like are not here: a saga function may use them.
+Exceptions, URLs, composed SQL and the like are not listed, since a saga function may use them.
 """
 
 from __future__ import annotations
@@ -67,25 +67,28 @@ _FUNCTIONS = (FunctionType, BuiltinFunctionType, MethodType)
 
 
 def load(module: str) -> None:
-    """Import it if it is one of these, for a function that would only do so when it runs."""
+    """Import a listed module that a saga function would import only when it runs."""
     if module in _NAMES:
         with suppress(ImportError):
             import_module(module)
 
 
 class Clients:
-    """Those of the libraries that are loaded by now."""
+    """The listed functions and classes of the libraries that have been imported so far."""
 
     def __init__(self) -> None:
-        known = list(_loaded())
-        self._classes = tuple(each for each in known if isinstance(each, type))
-        functions = [each for each in known if type(each) in _FUNCTIONS]
+        loaded = list(_loaded())
+        self._classes = tuple(client for client in loaded if isinstance(client, type))
+        functions = [client for client in loaded if type(client) in _FUNCTIONS]
         # Instrumentation may have wrapped a function after the application imported it by name.
-        self._functions = {*functions, *(getattr(each, "__wrapped__", each) for each in functions)}
+        self._functions = {
+            *functions,
+            *(getattr(client, "__wrapped__", client) for client in functions),
+        }
 
     def has(self, value: object) -> bool:
-        """Whether it is one of them, an object that one of them has made, or derived from one."""
-        kind = type(value)  # nothing is asked of the object itself, which may be anything
+        """Return whether `value` is a listed function or class, a subclass, or an instance."""
+        kind = type(value)  # never access the object itself, which could run arbitrary code
         if kind in _FUNCTIONS:
             return value in self._functions
         return issubclass(value if issubclass(kind, type) else kind, self._classes)  # type: ignore
@@ -93,7 +96,7 @@ class Clients:
 
 def _loaded() -> Iterator[Any]:
     for module, names in _NAMES.items():
-        found = sys.modules.get(module)
-        for name in names.split() if found is not None else ():
+        imported = sys.modules.get(module)
+        for name in names.split() if imported is not None else ():
             with suppress(AttributeError):
-                yield getattr(found, name)
+                yield getattr(imported, name)

@@ -1,4 +1,4 @@
-"""The time that sagas sleep by, which tests can run instead."""
+"""The clock for saga timers and backoff, which tests can replace."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ _TIME_CHARACTERS = 13
 
 
 class Alarm(Protocol):
-    """Something that rings later, unless it is cancelled."""
+    """A scheduled callback that can be cancelled."""
 
     def cancel(self) -> None: ...
 
 
 class Clock:
-    """The clock of the machine. All its methods are called on the coordinator's event loop."""
+    """The system clock. All methods are called on the coordinator's event loop."""
 
     source: Callable[[], int] | None = None
     """The time as checked against the servers, once a coordinator is open."""
 
     def now_ms(self) -> int:
-        """Milliseconds since the epoch."""
+        """Return the current time in milliseconds since the epoch."""
         return now_ms() if self.source is None else self.source()
 
     def dated(self, run: RunId) -> RunId:
-        """The run that was just drawn, with the time of this clock in its id."""
+        """Return a new run id, with its timestamp moved back if it is ahead of this clock."""
         present_ms = self.now_ms()
         if id_time_ms(TransactionId(run)) - present_ms <= TOLERANCE_MS:
             return run
         return RunId(id_floor(present_ms)[:_TIME_CHARACTERS] + run[_TIME_CHARACTERS:])
 
     def ring_at(self, due_ms: int, ring: Callable[[], object]) -> Alarm:
-        """Call `ring` when the clock says so many milliseconds since the epoch."""
+        """Call `ring` at `due_ms`, in milliseconds since the epoch."""
         seconds = max(due_ms - self.now_ms(), 0) / 1000
         return asyncio.get_running_loop().call_later(seconds, ring)
 

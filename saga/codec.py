@@ -1,13 +1,13 @@
-"""Entries of a saga's journal, and the body of its start record <-> bytes.
+"""Binary encoding of journal entries and of saga start records.
 
-Both begin with one byte, the version of their format, and a checksum of everything else and of
-their place; a MessagePack array follows. A changed bit could otherwise compensate what nobody did.
+Both consist of a format version byte, a checksum and a MessagePack array. The checksum covers the
+content and its location in the log; without it, a flipped bit could compensate a step that never
+ran.
 
-A later version may add fields at the end of any event: decoding ignores what it does not know. A
-fact of a kind that is not known here is refused, since nobody can go on without knowing what
-happened. Remarks stand behind the facts, each with its place among them: releases before 0.2.0
-pass over all of them, and later ones over those that they do not know. Whatever cannot be encoded
-or decoded raises `ValueError` saying why.
+A later version may append fields to any event, and decoding ignores them. An unknown required event
+is an error, because the saga cannot be continued without understanding it. Optional events are
+stored after the required ones, each with its position: releases before 0.2.0 skip all of them, and
+later ones skip those that they do not know. Every encoding or decoding failure raises `ValueError`.
 """
 
 from __future__ import annotations
@@ -36,10 +36,14 @@ _CHECKSUM_BYTES = 4
 
 
 class Body(msgspec.Struct, array_like=True, frozen=True):
-    """What a saga began with: the arguments of its function, and their digest; and whose it is.
+    """The body of a saga's start record.
 
-    `state` is how it ended, once all else is forgotten: see `saga.forgetting`.
-    `context` holds the declared context variables by name: see `saga.context`.
+    Attributes:
+        arguments: The encoded arguments of the saga function.
+        digest: The digest of those arguments.
+        service: The service that owns the saga.
+        state: The final state, set once the journal has been purged.
+        context: The declared context variables by name.
     """
 
     arguments: bytes
@@ -59,7 +63,7 @@ class _Entry(msgspec.Struct, array_like=True, frozen=True):
 
 class _EntryWithRemarks(_Entry, array_like=True, frozen=True):
     actions: Any = ()
-    """Stands in the journals of long running actions alone: see `coordinator.lra.codec`."""
+    """Used only in the journals of long running actions (LRAs)."""
     remarks: tuple[tuple[int, msgspec.Raw], ...] = ()
 
 
@@ -71,23 +75,22 @@ _bodies = msgspec.msgpack.Decoder(Body)
 
 
 def encode(entry: Entry, *, run: str, number: int) -> bytes:
-    """The bytes of entry `number` of a run, at most `ENTRY_BYTES_MAX`.
-
-    Raises `ValueError` for an entry that is too large; nothing has been recorded then.
-    """
-    where = f"entry {number} of saga run {run}"
+    """Encode entry `number` of a run. Raises `ValueError` if it exceeds the size limit."""
+    location = f"entry {number} of saga run {run}"
     token, events = bytes.fromhex(entry.token), entry.events
-    facts: tuple[Any, ...] = events
-    remarks = tuple(
-        (place, msgspec.Raw(_encoder.encode(event)))
-        for place, event in enumerate(events)
+    required: tuple[Any, ...] = events
+    optional = tuple(
+        (position, msgspec.Raw(_encoder.encode(event)))
+        for position, event in enumerate(events)
         if isinstance(event, _REMARKS)
     )
     version = EXACT_VALUES_VERSION if _holds_exact_value(events) else FORMAT_VERSION
-    if not remarks:
-        return frame(_Entry(token, entry.clock_ms, facts), where, version)
-    facts = tuple(event for event in events if not isinstance(event, _REMARKS))
-    return frame(_EntryWithRemarks(token, entry.clock_ms, facts, (), remarks), where, version)
+    if not optional:
+        return frame(_Entry(token, entry.clock_ms, required), location, version)
+    required = tuple(event for event in events if not isinstance(event, _REMARKS))
+    return frame(
+        _EntryWithRemarks(token, entry.clock_ms, required, (), optional), location, version
+    )
 
 
 def _holds_exact_value(parts: tuple[object, ...]) -> bool:
@@ -100,73 +103,78 @@ def _holds_exact_value(parts: tuple[object, ...]) -> bool:
 
 
 def decode(data: bytes, *, run: str, number: int) -> Entry:
-    """The entry that `encode` was given; raises `ValueError` for what cannot be read here."""
-    read = unframe(data, _entries, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION)
-    events = _in_order(read.facts, read.remarks) if read.remarks else read.facts
-    return Entry(Token(read.token.hex()), read.clock_ms, events)
+    """Decode entry `number` of a run. Raises `ValueError` if it is damaged or too new."""
+    stored = unframe(data, _entries, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION)
+    events = _in_order(stored.facts, stored.remarks) if stored.remarks else stored.facts
+    return Entry(Token(stored.token.hex()), stored.clock_ms, events)
 
 
 def _in_order(
-    facts: Sequence[Fact], remarks: Sequence[tuple[int, msgspec.Raw]]
+    required: Sequence[Fact], optional: Sequence[tuple[int, msgspec.Raw]]
 ) -> tuple[JournalEvent, ...]:
-    """All in the order in which they happened, but remarks of a kind that a later version has."""
-    events: list[JournalEvent] = list(facts)
-    passed_over = 0
-    for place, remark in remarks:
+    """Merge required and optional events in order, skipping unknown optional ones."""
+    events: list[JournalEvent] = list(required)
+    skipped = 0
+    for position, raw_event in optional:
         try:
-            events.insert(place - passed_over, _remarks.decode(remark))
+            events.insert(position - skipped, _remarks.decode(raw_event))
         except msgspec.ValidationError:
-            passed_over += 1
+            skipped += 1
     return tuple(events)
 
 
 def encode_start(body: Body, *, run: str) -> bytes:
-    """The body of a run's start record; raises `ValueError` if it is too large."""
+    """Encode the body of a run's start record. Raises `ValueError` if it is too large."""
     is_extended = body.context or body.arguments.startswith(EXACT)
     version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
     return frame(body, f"the start of saga run {run}", version)
 
 
 def decode_start(data: bytes, *, run: str) -> Body:
-    """What `encode_start` was given; raises `ValueError` for what cannot be read here."""
+    """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
     return unframe(data, _bodies, f"the start of saga run {run}", EXTENDED_START_VERSION)
 
 
-def frame(value: msgspec.Struct, place: str, version: int = FORMAT_VERSION) -> bytes:
-    """The bytes of a value that the log keeps at this place, which messages name."""
+def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -> bytes:
+    """Encode a value with its version and checksum.
+
+    `location` names the value in messages and is part of the checksum, so its text must never
+    change.
+    """
     body = _encoder.encode(value)
-    data = bytes([version]) + _checksum(body, place) + body
+    data = bytes([version]) + _checksum(body, location) + body
     if len(data) > ENTRY_BYTES_MAX:
         raise ValueError(
-            f"{place} has {len(data)} bytes, more than the {ENTRY_BYTES_MAX} that a log takes: "
-            "pass and return ids instead of the data"
+            f"{location} has {len(data)} bytes, more than the log's limit of "
+            f"{ENTRY_BYTES_MAX}: pass "
+            "and return ids instead of the data"
         )
     return data
 
 
 def unframe(
-    data: bytes, decoder: msgspec.msgpack.Decoder[_T], place: str, newest: int = FORMAT_VERSION
+    data: bytes, decoder: msgspec.msgpack.Decoder[_T], location: str, newest: int = FORMAT_VERSION
 ) -> _T:
-    """The value that `frame` was given; raises `ValueError` for what cannot be read here."""
+    """Verify and decode the output of `frame`. Raises `ValueError` if it is damaged or too new."""
     if is_encoded(data):
-        raise PayloadCodecError(f"{place} {NOT_DECODED}")
+        raise PayloadCodecError(f"{location} {NOT_DECODED}")
     if not data or not FORMAT_VERSION <= data[0] <= newest:
-        found = f"format {data[0]}" if data else "no bytes"
+        actual = f"format {data[0]}" if data else "no bytes"
         raise ValueError(
-            f"{place} has {found}, and this version of Syncpoint reads format {newest}: it "
+            f"{location} has {actual}, and this version of Syncpoint reads format {newest}: it "
             "is damaged, or a newer version wrote it"
         )
     body = memoryview(data)[1 + _CHECKSUM_BYTES :]
-    if data[1 : 1 + _CHECKSUM_BYTES] != _checksum(body, place):
-        raise ValueError(f"{place} is damaged: its checksum is wrong")
+    if data[1 : 1 + _CHECKSUM_BYTES] != _checksum(body, location):
+        raise ValueError(f"{location} is damaged: its checksum is wrong")
     try:
         return decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ValueError(
-            f"{place} cannot be read here ({error}): a newer version of Syncpoint wrote it, so let "
-            "a process of that version go on with the saga"
+            f"{location} cannot be read here ({error}): a newer version of Syncpoint wrote it, so "
+            "let a process of that version continue the saga"
         ) from error
 
 
-def _checksum(body: bytes | memoryview, place: str) -> bytes:
-    return zlib.crc32(body, zlib.crc32(place.encode())).to_bytes(_CHECKSUM_BYTES, "big")
+def _checksum(body: bytes | memoryview, location: str) -> bytes:
+    return zlib.crc32(body, zlib.crc32(location.encode())).to_bytes(_CHECKSUM_BYTES, "big")

@@ -1,4 +1,4 @@
-"""What undoes a step: a function that gets the step's result first, and then its arguments."""
+"""Compensations: functions that undo a step, given its result and its arguments."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from syncpoint.saga.signature import Function, RecordedFunction
 
 
 class Unknown:
-    """Stands for the result of a plain step of which it is not known whether it happened.
+    """Passed to a compensation as the result of a plain step that may or may not have taken effect.
 
-    The compensation undoes what carries `sagas.step_key()`, and nothing else.
+    The compensation should undo only what was done with the key `sagas.step_key()`.
     """
 
     def __repr__(self) -> str:
@@ -22,19 +22,26 @@ class Unknown:
 
 
 class Compensation(Function):
-    """Checked against its step; `gets_unknown` if it has to be ready for `Unknown`."""
+    """A compensation whose signature is checked against its step.
+
+    If `receives_unknown` is set, its first parameter must also accept `Unknown`.
+    """
 
     KIND = "compensation"
 
     def __init__(self, function: Any, step: RecordedFunction, *, gets_unknown: bool) -> None:
-        """Raises `ConfigurationError` saying how the function has to begin."""
+        """Raise `ConfigurationError`, showing the expected signature, if the function does not
+        match.
+        """
         super().__init__(function)
         self._step = step
         self._gets_unknown = gets_unknown
         parameters = list(self.signature.parameters.values())
-        own = [(each.name, each.kind) for each in parameters[1:]]
-        wanted = [(each.name, each.kind) for each in step.signature.parameters.values()]
-        if not parameters or own != wanted:
+        actual = [(parameter.name, parameter.kind) for parameter in parameters[1:]]
+        expected = [
+            (parameter.name, parameter.kind) for parameter in step.signature.parameters.values()
+        ]
+        if not parameters or actual != expected:
             raise self._refusal("it gets the step's result first, and then its arguments")
         try:
             self._check(self.hints, step.hints)
@@ -42,37 +49,37 @@ class Compensation(Function):
             return
 
     def check(self) -> None:
-        """Raise `ConfigurationError` for a type that does not fit, now that all are defined."""
+        """Raise `ConfigurationError` for a type mismatch, now that all names are defined."""
         self._check(self.hints_now(), self._step.hints_now())
 
-    def _check(self, own: Mapping[str, Any], of_step: Mapping[str, Any]) -> None:
+    def _check(self, hints: Mapping[str, Any], step_hints: Mapping[str, Any]) -> None:
         first, *others = self.signature.parameters
-        accepted = _members(own[first])
+        accepted = _members(hints[first])
         if accepted & {Any, object}:
-            accepted |= _members(of_step["return"]) | {Unknown}
-        if not _members(of_step["return"]) <= accepted:
+            accepted |= _members(step_hints["return"]) | {Unknown}
+        if not _members(step_hints["return"]) <= accepted:
             raise self._refusal(f"parameter {first!r} gets what {self._step.shown} returns")
         if self._gets_unknown and Unknown not in accepted:
             raise self._refusal(
                 f"parameter {first!r} gets Unknown if it is not known whether the step happened"
             )
         for name in others:
-            if own[name] != of_step[name] and own[name] not in (Any, object):
+            if hints[name] != step_hints[name] and hints[name] not in (Any, object):
                 raise self._refusal(f"parameter {name!r} has another type than the step's")
 
-    def _refusal(self, why: str) -> ConfigurationError:
+    def _refusal(self, reason: str) -> ConfigurationError:
         result = _written(self._step.signature.return_annotation)
         if self._gets_unknown:
             result += " | Unknown"
-        others = [str(each) for each in self._step.signature.parameters.values()]
+        others = [str(parameter) for parameter in self._step.signature.parameters.values()]
         return ConfigurationError(
-            f"{self.shown} cannot compensate {self._step.shown}: {why}. Write "
+            f"{self.shown} cannot compensate {self._step.shown}: {reason}. Write "
             f"{self.name.rpartition('.')[2]}({', '.join([f'result: {result}', *others])})"
         )
 
 
 def _members(kind: Any) -> set[Any]:
-    """The types of a union, or the one type."""
+    """Return the members of a union, or the type itself."""
     if get_origin(kind) in (Union, types.UnionType):
         return set(get_args(kind))
     return {kind}

@@ -1,8 +1,8 @@
 """Record the `contextvars` variables of a saga, and restore them wherever its code runs.
 
-The start record holds the caller's values of the declared variables. A step's `Started` event holds
-what the saga function had changed when it called the step, because a saga that is being compensated
-is not replayed. Undeclared variables are never recorded, only reported.
+The start record holds the caller's values of the declared variables. A `StepStarted` event holds
+the changes that the saga function had made when it called the step, because a saga that is being
+compensated is not replayed. Undeclared variables are never recorded, only reported.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class _Declaration(msgspec.Struct, frozen=True):
 
 
 class _StepChanges(msgspec.Struct, frozen=True, array_like=True):
-    """Content of `Started.context`: changed declared values, and names of undeclared variables."""
+    """Content of `StepStarted.context`: changed declared values and undeclared variables' names."""
 
     values: dict[str, bytes]
     undeclared: list[str]
@@ -239,7 +239,7 @@ class SagaContext:
         """Encode how `context`, in which `step` is called, differs from the saga's start.
 
         Returns:
-            The value for `Started.context`; empty if nothing differs.
+            The value for `StepStarted.context`; empty if nothing differs.
 
         Raises:
             TransactionError: A value does not fit its declared type, or is too large.
@@ -295,7 +295,7 @@ def find_conflict(stored: RecordedContext, requested: RecordedContext) -> str | 
 
 
 def without_values(recorded: RecordedContext) -> dict[str, ContextValue]:
-    """Return only the digests, which are kept with the id of a forgotten saga."""
+    """Return only the digests, which are retained with the id of a purged saga."""
     return {name: ContextValue(None, entry.digest) for name, entry in recorded.items()}
 
 

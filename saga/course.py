@@ -1,8 +1,8 @@
-"""What the journal says of a saga: the fold of its events, from the first to the last.
+"""The state of a saga, folded from the events of its journal.
 
-`Course.apply` is the only place where an event of the journal changes anything, for events that are
-read and for those that are about to be written alike. It needs neither the saga function nor the
-definitions, so that whoever reads a journal can tell the state of its saga.
+`SagaJournalState.apply` is the only code in which a journal event changes state, whether it was
+read or is about to be written. It needs neither the saga function nor the definitions, so any
+reader of a journal can determine the state of its saga.
 """
 
 from __future__ import annotations
@@ -59,12 +59,15 @@ from syncpoint.saga.model import (
 
 
 class Work:
-    """One operation of a step: its own work, or its compensation.
+    """The state of a step's forward action or of its compensation.
 
-    `stands` says that the journal has its start, `called` that the current attempt may have taken
-    effect, `closed` that it has not and cannot any more. `failures` are those since a person
-    resumed it, and `counted` those of them that use up an attempt. `out` is what the engine of this
-    owner does for it now.
+    Attributes:
+        is_durable: The journal holds the start of the current attempt.
+        called: The current attempt may have taken effect.
+        fenced: The current attempt has not taken effect and no longer can.
+        failures: The number of failures since an operator last resumed the saga.
+        counted_failures: The number of those failures that use up an attempt.
+        in_flight: The action that this owner's engine is performing for the operation.
     """
 
     __slots__ = ("attempt", "called", "closed", "counted", "failures", "out", "stands")
@@ -76,26 +79,28 @@ class Work:
         self.begin(attempt, standing=standing)
 
     def begin(self, attempt: TransactionId | None, *, standing: bool) -> None:
-        """An attempt is named; one that was read from the journal may have been called."""
+        """Start a new attempt. One that was read from the journal may already have been called."""
         self.attempt = attempt
         self.stands = standing
         self.called = standing
         self.closed = False
 
     def stand(self, attempt: TransactionId | None) -> None:
-        """Our own entry with its start stands: it may be called, and nobody has done so yet."""
+        """Note that this owner's start event is durable, so the first call may be made."""
         self.attempt = attempt
         self.stands = True
 
 
 class Step:
-    """One call of a step.
+    """The state of one call of a step.
 
-    `place` and `ended_at` are places in the order of the journal; `ended_at` is set when it ended
-    well. `result` is known once it is known that the step happened. `unsure` says that an earlier
-    call may have taken effect, whatever a later one answers. `undone` means that nothing of it is
-    left, or that nobody waits for that any more. `close_after` is how much must stand before it is
-    closed.
+    Attributes:
+        position: The position of its start event in the journal.
+        ended_at: The position of its end event, if it succeeded.
+        result: Set once the step is known to have taken effect.
+        in_doubt: An earlier call may have taken effect, whatever a later one returns.
+        undone: No effect of the step remains, or its compensation was skipped.
+        fence_after: The number of events that must be durable before the step is fenced.
     """
 
     __slots__ = (
@@ -116,9 +121,9 @@ class Step:
         "work",
     )
 
-    def __init__(self, started: Started, place: int, *, standing: bool) -> None:
+    def __init__(self, started: Started, position: int, *, standing: bool) -> None:
         self.started = started
-        self.place = place
+        self.place = position
         self.work = Work(started.attempt, standing=standing)
         self.undo: Work | None = None
         self.unsure = standing
@@ -146,52 +151,52 @@ class Step:
 
 
 class Course:
-    """The state of a saga as its journal tells it."""
+    """The state of a saga according to its journal."""
 
     def __init__(self) -> None:
         self.steps: dict[StepId, Step] = {}
         self.open: dict[StepId, Step] = {}
-        """The steps whose answer the journal does not have yet."""
+        """The steps whose outcome is not yet in the journal."""
         self.stirred: dict[StepId, Step] = {}
-        """The steps for which something else may be next, since `saga.protocol` looked last."""
+        """The steps whose next action may have changed since the state machine last checked."""
         self._left: dict[StepId, Step] = {}
         self._succeeded: list[Step] = []
-        """In the order in which they ended, without those that `compensable` has told."""
+        """In order of completion, without those that `take_compensable` has returned."""
         self.cause: Cause | None = None
-        """Why it goes back; None while it goes forward."""
+        """The reason for compensation; None while the saga runs forward."""
         self.skipped: list[Skipped] = []
         self.parked = ""
-        """Why the saga function cannot go on, if it was parked last."""
+        """The reason why the saga function is parked; empty if it is not."""
         self.done: Done | None = None
         self.pivot: Step | None = None
-        """The step after which nothing is compensated, once it has started; unless it failed."""
+        """The pivot step once it has started; None again if it failed."""
         self.sent: dict[SentId, Sent] = {}
         """The events that were sent to the saga."""
         self.unheard: dict[SentId, Sent] = {}
-        """Those of them that the saga function has not got."""
+        """The sent events that the saga function has not received."""
         self.set_aside: set[SentId] = set()
-        """Those that it has got and could not read."""
+        """The sent events that the saga function received and could not decode."""
         self.shapes: dict[str, bytes] = {}
-        """What the saga function expected last, for each name of an event."""
+        """The schema that the saga function last expected, by event name."""
         self.progress: bytes | None = None
         self.resting: Resting | None = None
-        """What the saga function waits for while no step runs."""
+        """The events and the time that the saga function waits for while no step runs."""
         self.children = Children()
         self.entries = 0
-        """How many entries `take` has read."""
+        """The number of entries that `apply_entries` has read."""
         self.has_marker = False
         self.is_marker_written = False
         self._places = 0
 
     @classmethod
     def read(cls, entries: Iterable[Entry]) -> Course:
-        """What these entries tell, all from the first one on."""
-        course = cls()
-        course.take(entries)
-        return course
+        """Fold the entries of a journal, starting with its first one."""
+        state = cls()
+        state.take(entries)
+        return state
 
     def take(self, entries: Iterable[Entry]) -> None:
-        """Read on, behind the `entries` that are known."""
+        """Apply the entries that follow those already read."""
         for entry in entries:
             self.entries += 1
             for event in entry.events:
@@ -213,43 +218,44 @@ class Course:
             return State.RUNNING
         if self.children.blocked:
             return State.FAILED_TO_COMPENSATE
-        left = self.left()
-        held_up = any(step.is_parked for step in left) and all(
-            step.is_parked or (step.has_ended and step.undo is None) for step in left
+        remaining = self.left()
+        is_blocked = any(step.is_parked for step in remaining) and all(
+            step.is_parked or (step.has_ended and step.undo is None) for step in remaining
         )
-        return State.FAILED_TO_COMPENSATE if held_up else State.COMPENSATING
+        return State.FAILED_TO_COMPENSATE if is_blocked else State.COMPENSATING
 
     def left(self) -> list[Step]:
-        """The steps of which something may be left to undo when the saga goes back."""
+        """Return the steps that may have an effect to undo if the saga is compensated."""
         return list(self._left.values())
 
     @property
     def is_undone(self) -> bool:
-        """Nothing is left to undo."""
+        """True if no step remains to be undone."""
         return not self._left
 
     def compensable(self) -> list[Step]:
-        """The steps that ended well and whose compensation may begin now; each is told once.
+        """Return, once each, the successful steps whose compensation may start now.
 
         Step B depends on A if A had ended when B started, and A's compensation waits for B's.
         """
         if self.children.attached:
             return []
         newest = next(reversed(self._left.values())).place if self._left else 0
-        found = []
+        ready = []
         while self._succeeded:
             step = self._succeeded[-1]
             if not step.undone and step.undo is None:
                 if step.ended_at is None or step.ended_at <= newest:
                     break
-                found.append(step)
+                ready.append(step)
             self._succeeded.pop()
-        return sorted(found, key=_place)
+        return sorted(ready, key=_place)
 
     def apply(self, event: JournalEvent, *, standing: bool) -> None:
-        """Take the next event of the journal; `standing` is False while it is still to be written.
+        """Apply the next journal event. `durable` is False if it has yet to be written.
 
-        Raises `ProtocolError` for an event about a step that never started.
+        Raises:
+            ProtocolError: The event refers to a step that never started.
         """
         self._places += 1
         if isinstance(event, _GOING_ON):
@@ -302,8 +308,8 @@ class Course:
         match event:
             case Sent() if event.id not in self.sent:
                 self.sent[event.id] = self.unheard[event.id] = event
-            case Awaited(_, name, shape):
-                self.shapes[name] = shape
+            case Awaited(_, name, schema):
+                self.shapes[name] = schema
             case Received(_, sent):
                 if self.unheard.pop(sent, None) is None:
                     raise ProtocolError(f"event {sent[0]} was received, but never sent")
@@ -314,24 +320,24 @@ class Course:
             case SetAside(sent):
                 self.set_aside.add(sent)
             case Sent() | Validated() | Slept() | Version() | CancelRequested():
-                pass  # who waits for what, and what a request comes to, `saga.protocol` knows
+                pass  # the state machine handles these
 
     def name_attempts(
-        self, events: Iterable[JournalEvent], draw: Callable[[], TransactionId]
+        self, events: Iterable[JournalEvent], generate_id: Callable[[], TransactionId]
     ) -> tuple[JournalEvent, ...]:
-        """The events as they are to be written: each start of a transaction with a fresh id."""
+        """Return the events for writing, with a new id for each transaction that they start."""
         named: list[JournalEvent] = []
         for event in events:
             if (
                 isinstance(event, (Started, Retried, CompensationStarted))
                 and self.steps[event.step].manner is Manner.TRANSACTIONAL
             ):
-                event = msgspec.structs.replace(event, attempt=draw())
+                event = msgspec.structs.replace(event, attempt=generate_id())
             named.append(event)
         return tuple(named)
 
     def withdraw(self, step: StepId) -> None:
-        """Forget a step whose `Started` was never written."""
+        """Remove a step whose `StepStarted` event was never written."""
         if self.open.pop(step, None) is None:
             raise ProtocolError(f"step {step} has ended, and cannot be withdrawn")
         del self._left[step]
@@ -340,31 +346,31 @@ class Course:
             self.pivot = None
 
     def stir(self) -> list[Step]:
-        """The steps for which something else may be next, in the order of their starts."""
+        """Return the dirty steps in start order, and clear the set."""
         stirred, self.stirred = self.stirred, {}
         return sorted(stirred.values(), key=_place)
 
     def step(self, step: StepId) -> Step:
-        """The step, for somebody who changes it."""
-        found = self.steps.get(step)
-        if found is None:
+        """Return a step that the caller will modify, and mark it dirty."""
+        state = self.steps.get(step)
+        if state is None:
             raise ProtocolError(f"step {step} is in the journal, but never started")
-        self.stirred[step] = found
-        return found
+        self.stirred[step] = state
+        return state
 
     def work(self, step: StepId, operation: Operation) -> Work:
-        work = self.step(step).of(operation)
-        if work is None:
+        operation_state = self.step(step).of(operation)
+        if operation_state is None:
             raise ProtocolError(f"the {operation} of {step} is in the journal, but never started")
-        return work
+        return operation_state
 
     def _failed(self, event: Failed) -> None:
-        work, step = self.work(event.step, event.operation), self.step(event.step)
+        operation_state, step = self.work(event.step, event.operation), self.step(event.step)
         if isinstance(event.failure, DeclaredError):
             step.declared = event.failure
             return
-        work.failures += 1
-        work.counted += event.counts
+        operation_state.failures += 1
+        operation_state.counted += event.counts
         if event.operation is Operation.STEP:
             step.failure, step.unsure = event.failure, True
 
@@ -378,7 +384,7 @@ class Course:
         else:
             self._undo(step)
         if step is self.pivot:
-            self.stirred = dict(self.steps)  # other rules hold from here on
+            self.stirred = dict(self.steps)  # different rules apply after the pivot
             if step.undone:
                 self.pivot = None
 
@@ -418,7 +424,7 @@ class Course:
 
 
 _GOING_ON = (Started, Ended, Slept, Received, Compensating, Done)
-"""After these the saga function does not wait as it did."""
+"""The events that invalidate the last `SagaIdle`."""
 
 
 def _place(step: Step) -> int:

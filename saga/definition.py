@@ -1,4 +1,4 @@
-"""The decorators of sagas, with the types that they keep, and what was defined with them."""
+"""The `step` and `saga` decorators, and the registry of the functions defined with them."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ T = TypeVar("T")
 F = TypeVar("F", bound=RecordedFunction)
 
 
-# What a call returns is a `Coroutine[None, None, T]`, since mypy takes `gather` of what has an
-# explicit `Any` in it for ambiguous and forgets its type.
+# Calls are typed `Coroutine[None, None, T]`, because mypy treats `gather` of a type that contains
+# an explicit `Any` as ambiguous and loses the result type.
 
 
 class Said(TypedDict, total=False):
-    """What can be said of every step; see `Definitions.step`."""
+    """The keyword options that every step accepts; see `SagaRegistry.step`."""
 
     errors: tuple[type[Exception], ...]
     pivot: bool
@@ -40,7 +40,7 @@ class Said(TypedDict, total=False):
 
 
 class DecoratesPlain(Protocol):
-    """`@sagas.step(...)`. Nobody may know whether a plain step happened."""
+    """Type of `@sagas.step(...)` for a plain step, whose compensation may receive `Unknown`."""
 
     @overload
     def __call__(
@@ -52,7 +52,7 @@ class DecoratesPlain(Protocol):
 
 
 class DecoratesKnown(Protocol):
-    """`@sagas.step(transactional=True)` and `barrier=`: whether the step happened will be known."""
+    """Type of `@sagas.step` with `transactional=True` or `barrier=`: the result is always known."""
 
     @overload
     def __call__(
@@ -64,7 +64,7 @@ class DecoratesKnown(Protocol):
 
 
 class DecoratesSaga(Protocol):
-    """`@sagas.saga(...)`."""
+    """Type of `@sagas.saga(...)`."""
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -76,7 +76,7 @@ class DecoratesSaga(Protocol):
 
 
 class Definitions:
-    """The steps and sagas of a service, by name; `home` runs them."""
+    """The steps and saga functions of a service, by name. `runner` runs the sagas."""
 
     now = staticmethod(within.now)
     random = staticmethod(within.random)
@@ -85,12 +85,12 @@ class Definitions:
     version = staticmethod(within.version)
     progress = staticmethod(within.progress)
 
-    def __init__(self, home: SagaRunner, defaults: StepOptions | None = None) -> None:
+    def __init__(self, runner: SagaRunner, defaults: StepOptions | None = None) -> None:
         self.steps: dict[str, StepFunction[..., Any, Any]] = {}
         self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
         """The saga functions."""
         self._objects = Objects()
-        self._home = home
+        self._home = runner
         self._defaults = defaults or StepOptions()
 
     @overload
@@ -107,20 +107,39 @@ class Definitions:
     ) -> Coroutine[None, None, Any]: ...
 
     def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
-        """Wait for an event from outside, which `Sagas.send` brings, and return its value.
+        """Wait in a saga function for an external event from `Sagas.send`.
 
-        Events of one name come in the order in which they were sent, also those that were sent
-        before. `kind` is the type of the value; without it the value comes as plain data. After
-        `timeout` seconds `TimeoutError` is raised; `asyncio.timeout` works as well.
+        Events with the same name are delivered in the order in which they were sent, including
+        those sent before this call.
+
+        Args:
+            name: The event's name.
+            kind: The type of its value. By default the value is returned as plain data.
+            timeout: Seconds to wait, or None to wait indefinitely. `asyncio.timeout` also works.
+
+        Returns:
+            The event's value.
+
+        Raises:
+            TimeoutError: No event arrived within `timeout`.
         """
         return within.event(name, kind, timeout=timeout)
 
     def register(self, each: object) -> None:
-        """Name the object of this process whose methods are steps or sagas."""
+        """Register the object on which steps and sagas that are methods run in this process.
+
+        Args:
+            each: The object. It is used for the methods of its class and of its base classes.
+        """
         self._objects.register(each)
 
     def check(self) -> None:
-        """Raise `ConfigurationError` for the first definition that cannot work, with the fix."""
+        """Validate all steps and saga functions.
+
+        Raises:
+            ConfigurationError: A definition is invalid. The message names the first one and the
+                fix.
+        """
         for step in self.steps.values():
             step.check()
         for function in self.functions.values():
@@ -148,34 +167,45 @@ class Definitions:
     def step(self, function: None = None, /, **options: Unpack[Said]) -> DecoratesPlain: ...
 
     def step(self, function: Any = None, /, *, name: str | None = None, **options: Any) -> Any:
-        """Make a function a step of sagas. A saga function calls it; it is done once, or undone.
+        """Register a function as a saga step.
 
-        A plain step happens at least once, always under the same `sagas.idempotency_key()`. With
-        `transactional=True` the step's work on participants commits together with the record that
-        it ran. With `barrier=PARTICIPANT` its work in that one database is done once.
+        A plain step runs at least once, always with the same `sagas.idempotency_key()`. Unless it
+        is a pivot, retriable or harmless, a step needs a compensation, marked with
+        `@STEP.compensation`. `Sagas(...)` takes defaults for the retry and timeout options.
 
-        `errors` are exceptions that say for certain that the step did not happen; they are raised
-        in the saga function as themselves. After any other exception the step runs again, until it
-        has raised `attempts` times; then it is compensated, and `StepFailed` is raised. Without
-        `attempts` one exception is enough, but after failures of the network it runs again for
-        about a minute. The first pause is `backoff` seconds (default 0.5), and each further one is
-        twice as long. `timeout` is in seconds, for each attempt. `Sagas(...)` takes defaults for
-        these.
+        Args:
+            function: The function, if the decorator is used without parentheses.
+            name: The step's name in the journal; by default the function's. Keep the old name for a
+                function that is renamed while sagas are running.
+            transactional: Commit the step's work on participants atomically with the record that it
+                ran.
+            barrier: The participant in whose database the step's work happens exactly once.
+            errors: Exception types that guarantee the step had no effect. They propagate to the
+                saga function unchanged.
+            attempts: Maximum number of attempts on any other exception. After the last one the step
+                is compensated and `StepFailed` is raised. By default the step runs once, except
+                that network errors are retried for about a minute.
+            backoff: Delay in seconds before the first retry. It doubles each time. Default: 0.5.
+            timeout: Seconds allowed for each attempt.
+            pivot: Nothing is undone after this step. A plain pivot is retried until it succeeds.
+            retriable: Retry the step until it succeeds.
+            harmless: The step has nothing to undo.
+            compensation_attempts: Number of failures after which the compensation is parked. By
+                default it is retried indefinitely.
 
-        After the `pivot` nothing is undone any more. A plain pivot and a `retriable` step run until
-        they succeed. A `harmless` step has nothing to undo. Every other step needs a function that
-        undoes it, marked with `@STEP.compensation`. It is parked after it has raised
-        `compensation_attempts` times, by default never.
+        Returns:
+            The step, or a decorator that creates it.
 
-        `name` is the step's name in the journal, by default that of the function: give the old one
-        to a function that is renamed while sagas run. Raises `ConfigurationError` for options that
-        cannot work.
+        Raises:
+            ConfigurationError: The function or the options are invalid.
         """
 
-        def decorate(each: Any) -> StepFunction[..., Any, Any]:
-            wanted = StepOptions(**options).or_else(self._defaults, options)
-            made: StepFunction[..., Any, Any] = StepFunction(each, wanted, self._objects, name)
-            return self._add(self.steps, made)
+        def decorate(target: Any) -> StepFunction[..., Any, Any]:
+            step_options = StepOptions(**options).or_else(self._defaults, options)
+            definition: StepFunction[..., Any, Any] = StepFunction(
+                target, step_options, self._objects, name
+            )
+            return self._add(self.steps, definition)
 
         return decorate if function is None else decorate(function)
 
@@ -195,52 +225,65 @@ class Definitions:
     def saga(
         self, function: Any = None, /, *, name: str | None = None, timeout: float | None = None
     ) -> Any:
-        """Make a function a saga. A call runs it to its end, or everything that it did is undone.
+        """Register a function as a saga: a call either completes, or all its steps are undone.
 
-        After a crash the function runs again, with the answers that its steps gave. So it may only
-        call steps, wait (`asyncio.sleep`, `gather` and their kind), and compute. An ordinary
-        function does one step at a time. `name` is the same as for steps.
+        After a crash the function is replayed with the recorded outcomes of its steps. It may
+        therefore only call steps, wait (`asyncio.sleep`, `gather` and similar) and compute. A
+        synchronous function runs one step at a time.
 
-        A saga that takes longer than `timeout` seconds from its start, wherever it runs, is undone;
-        if its pivot has succeeded it is finished all the same. Raises `ConfigurationError` for a
-        function that cannot be a saga.
+        Args:
+            function: The function, if the decorator is used without parentheses.
+            name: The saga's name in the journal; by default the function's. Keep the old name for a
+                function that is renamed while sagas are running.
+            timeout: Seconds from the saga's start, across all processes, after which it is
+                compensated. A saga whose pivot has succeeded is completed regardless.
+
+        Returns:
+            The saga function, or a decorator that creates it.
+
+        Raises:
+            ConfigurationError: The function cannot be a saga.
         """
 
-        def decorate(each: Any) -> SagaFunction[..., Any, Any]:
-            made: SagaFunction[..., Any, Any] = SagaFunction(
-                each, self._objects, self._home, name, timeout
+        def decorate(target: Any) -> SagaFunction[..., Any, Any]:
+            definition: SagaFunction[..., Any, Any] = SagaFunction(
+                target, self._objects, self._home, name, timeout
             )
-            return self._add(self.functions, made)
+            return self._add(self.functions, definition)
 
         return decorate if function is None else decorate(function)
 
-    def _add(self, defined: dict[str, F], made: F) -> F:
-        other = defined.get(made.name)
+    def _add(self, defined: dict[str, F], definition: F) -> F:
+        other = defined.get(definition.name)
         if other is not None:
-            # A function inside another is made anew whenever that one runs, in every test perhaps:
-            # the last one counts, and the others are refused when they are called.
-            if other.place != made.place and "<locals>" not in made.place:
+            # A nested function is redefined whenever its enclosing function runs, perhaps in every
+            # test. The last definition wins, and calling an earlier one raises an error.
+            if other.place != definition.place and "<locals>" not in definition.place:
                 raise ConfigurationError(
-                    f"two functions are named {made.name}, in {other.place} and {made.place}: the "
+                    f"two functions are named {definition.name}, in {other.place} and "
+                    f"{definition.place}: the "
                     "journal would take one for the other; give one of them another name=..."
                 )
-            other.replaced_by = made
-        defined[made.name] = made
-        return made
+            other.replaced_by = definition
+        defined[definition.name] = definition
+        return definition
 
 
 def refuse_sagas_of_one_name(companions: Iterable[object]) -> None:
-    """Raise `ConfigurationError` if two `Sagas` of one coordinator have a saga of the same name.
+    """Raise `ConfigurationError` if two `Sagas` of one coordinator define the same saga name.
 
-    Both would go on with it after a crash, each with its own function.
+    After a crash both would take the saga over, each with its own function.
     """
-    found: dict[str, Function] = {}
-    for each in companions:
-        for name, made in each.functions.items() if isinstance(each, Definitions) else ():
-            if name in found:
+    by_name: dict[str, Function] = {}
+    for companion in companions:
+        for name, definition in (
+            companion.functions.items() if isinstance(companion, Definitions) else ()
+        ):
+            if name in by_name:
                 raise ConfigurationError(
                     f"two Sagas objects of one coordinator have a saga {name}, in "
-                    f"{found[name].place} and {made.place}: make one `Sagas(coordinator)` and "
+                    f"{by_name[name].place} and {definition.place}: make one "
+                    "`Sagas(coordinator)` and "
                     "import it everywhere, or give one of the two another name=..."
                 )
-            found[name] = made
+            by_name[name] = definition

@@ -1,9 +1,9 @@
-"""What a saga function asks for, and how it is answered.
+"""The commands that a saga function issues, and the responses that it receives.
 
-The function runs until all of its tasks wait: what it asked for meanwhile, in order, is its turn.
-Then it gets exactly one answer, and so on. Answers come in the order of the journal, and each
-brings the time at which it was given, in milliseconds since the epoch: the function knows no other
-clock. Its first turn begins at the time that the id of its run was drawn.
+In one *activation* the function runs until all its tasks wait, and issues a sequence of commands.
+It then receives exactly one response, which starts the next activation. Responses come in journal
+order. Each carries its time in milliseconds since the epoch, which is the function's only clock.
+The first activation starts at the time in the run's id.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from syncpoint.saga.model import (
     Validated,
 )
 
-# What is asked for.
+# Commands.
 
 
 class StepAsked(msgspec.Struct, frozen=True, gc=False):
-    """Run a step; answered by `Result`, `DeclaredError`, `StepFailure`, `GivenUp` or `Refused`."""
+    """Run a step. The response is a `StepOutcome` or `StepRejected`."""
 
     step: StepId
     name: str
     arguments: bytes
     kind: Kind
     forgotten: str = ""
-    """What the function called without `await` before this; then the step may not start."""
+    """Describes an earlier call without `await`, if any. The step may not start in that case."""
     context: bytes = b""
-    """The value for `Started.context`. It is not compared at replay."""
+    """The value for `StepStarted.context`. It is not compared at replay."""
 
 
 class SleepAsked(msgspec.Struct, frozen=True, gc=False):
-    """Answer `Woken` so many seconds after the time at which this turn began."""
+    """Respond with `TimerElapsed` `seconds` after the start time of this activation."""
 
     sleep: StepId
     seconds: float
@@ -49,7 +49,7 @@ class SleepAsked(msgspec.Struct, frozen=True, gc=False):
 
 
 class EventAsked(msgspec.Struct, frozen=True, gc=False):
-    """Wait for an event of that name, whose value has this shape; answered by `Arrived`."""
+    """Wait for the named event, whose value has this schema. The response is `EventDelivered`."""
 
     event: StepId
     name: str
@@ -57,7 +57,7 @@ class EventAsked(msgspec.Struct, frozen=True, gc=False):
 
 
 class VersionAsked(msgspec.Struct, frozen=True, gc=False):
-    """Which version of the code to follow; answered by `VersionIs` before anything else."""
+    """Choose a code version. `VersionResponse` is delivered before any other response."""
 
     key: StepId
     name: str
@@ -65,17 +65,17 @@ class VersionAsked(msgspec.Struct, frozen=True, gc=False):
 
 
 class Abandoned(msgspec.Struct, frozen=True, gc=False):
-    """Nobody waits for this step, sleep or event any more.
+    """No task waits for this step, timer or event any longer.
 
-    For a step `GivenUp` follows once it is undone; or, from a pivot and a retriable step, which
-    hold the cancellation back, its ordinary answer. For a sleep or an event nothing follows.
+    A step responds with `StepAbandoned` once it is undone. A pivot or retriable step defers the
+    cancellation and responds normally. A timer or event gets no response.
     """
 
     key: StepId
 
 
 class Told(msgspec.Struct, frozen=True, gc=False):
-    """Write this down for people; no answer follows."""
+    """Record an optional event in the journal. There is no response."""
 
     remark: Progress | SetAside | Validated
 
@@ -83,11 +83,11 @@ class Told(msgspec.Struct, frozen=True, gc=False):
 Asked = StepAsked | SleepAsked | EventAsked | VersionAsked | Abandoned | Told
 
 
-# How it is answered, besides the answers of a step that the journal keeps.
+# Responses, in addition to `StepOutcome`.
 
 
 class Woken(msgspec.Struct, frozen=True, gc=False):
-    """The sleep is over. If `is_early`, the function's clock does not advance to its due time."""
+    """A timer has fired. If `is_early`, the function's clock does not advance to its due time."""
 
     is_early: bool = False
 
@@ -96,7 +96,7 @@ class Arrived(msgspec.Struct, frozen=True, gc=False):
     """An event with its recorded value.
 
     Attributes:
-        awaited_shape: The shape that the journal has for the wait.
+        awaited_schema: The schema that the journal has for the wait.
         outcome: The result of validating the value, if an earlier run did that.
     """
 
@@ -119,7 +119,7 @@ class Refused(msgspec.Struct, frozen=True, gc=False):
 Answer = Result | DeclaredError | StepFailure | GivenUp | Woken | Arrived | VersionIs | Refused
 
 
-# How the function ended.
+# Outcomes of the saga function.
 
 
 class Returned(msgspec.Struct, frozen=True, gc=False):

@@ -1,8 +1,8 @@
-"""Runs one saga: performs the actions of its core, feeds the answers back.
+"""Drive one saga: perform the actions of its state machine and feed the results back.
 
-The loop is the one that `saga.protocol` prints. Nothing is decided here. What fails at the log or
-at a database is asked again, with backoff, for ever; what a step raises is an answer. A driver
-belongs to no caller: whoever waits for the saga may be cancelled, and the saga goes on.
+The driver makes no decisions. Failed requests to the log or a database are retried indefinitely
+with backoff, while an exception from a step is an outcome. A driver belongs to no caller, so
+cancelling a task that waits for the saga does not affect it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ from syncpoint.saga.format_marker import MarkerWriter
 from syncpoint.saga.function import SagaFunction
 from syncpoint.saga.journals import read_entries
 from syncpoint.saga.model import Done, Entry, GivenUp, StepId, Token
-from syncpoint.saga.protocol import Saga as Core
+from syncpoint.saga.protocol import Saga
 from syncpoint.saga.raised import failure_of
 from syncpoint.saga.running import RunningFunction
 from syncpoint.saga.threads import Threads, say_short
@@ -73,11 +73,11 @@ from syncpoint.saga.values import RecordedByNewerCode
 _T = TypeVar("_T")
 
 HELD = StepId("held")
-"""The alarm of a saga function that could not run for want of something, while events wait."""
+"""Timer key for retrying an activation after a resource shortage. Inputs queue meanwhile."""
 
 
 class SagaSurroundings(Protocol):
-    """What a driver needs of the engine that owns it."""
+    """The part of `SagaEngine` that a driver uses."""
 
     engine: Engine
     journal: Journal
@@ -90,37 +90,37 @@ class SagaSurroundings(Protocol):
         """Wait for the end of a saga in this process; return None after the timeout."""
 
     def told(self, run: RunId, done: Done) -> None:
-        """The end of the saga stands."""
+        """Report that the saga's outcome is durable."""
 
-    def left(self, driver: SagaDriver, why: str) -> None:
-        """The driver has nothing to do any more; `why` if the saga cannot go on here."""
+    def left(self, driver: SagaDriver, reason: str) -> None:
+        """Report that the driver has stopped. `reason` is set if the saga cannot continue here."""
 
-    def hand_over(self, run: RunId, why: str) -> None:
+    def hand_over(self, run: RunId, reason: str) -> None:
         """Let another worker take the saga over soon, because it needs newer code."""
 
     def take_again(self, run: RunId) -> None:
-        """The driver gives up for want of something that comes back: another one is to go on."""
+        """Request a new driver for the saga, after this one hit a temporary shortage."""
 
 
 class SagaDriver:
-    """One saga at this process. All its methods are called on the coordinator's event loop."""
+    """Drives one saga in this process. All methods are called on the coordinator's event loop."""
 
     def __init__(
         self,
-        around: SagaSurroundings,
+        host: SagaSurroundings,
         start: SagaStart,
         saga: SagaFunction[..., Any, Any],
         context: SagaContext,
     ) -> None:
         self.run = run = start.run
         self.token = Token(secrets.token_hex(8))
-        began_ms = id_time_ms(TransactionId(run))
-        self.core = Core(self.token, around.engine.member, began_ms, saga.timeout)
+        started_ms = id_time_ms(TransactionId(run))
+        self.core = Saga(self.token, host.engine.member, started_ms, saga.timeout)
         self.is_over = False
         self._trace = tracing.SagaSpan("saga", saga=saga.name, run=run)
-        self._marker = MarkerWriter(self.core, self.post, around.engine.settings.timeout)
-        self.children = ChildSupervisor(self, around, start, self._insist, self._break)
-        self._around = around
+        self._marker = MarkerWriter(self.core, self.post, host.engine.settings.timeout)
+        self.children = ChildSupervisor(self, host, start, self._insist, self._break)
+        self._around = host
         self._saga = saga
         self._context = context
         self._function: RunningFunction | None = None
@@ -132,46 +132,47 @@ class SagaDriver:
         self._is_draining = False
         self._idle = asyncio.Event()
         self._start_record: SagaStart | None = None
-        """What is written with the first entry, where that begins the saga."""
-        self._begun: asyncio.Future[SagaStart] | None = None  # until that is known
+        """The start record of a new saga, which is written with its first entry."""
+        self._begun: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
 
     def __repr__(self) -> str:
         return f"<Driver of {self._saga.name} {self.run} {self.core!r}>"
 
     def is_at_work(self, paused: Container[asyncio.Task[None]]) -> bool:
-        """Whether it does more than wait: for a time, an event, or a call that is `paused`."""
+        """Return whether the saga does more than wait for a timer, an event or a `paused` call."""
         calls = [task for _, task in self._calls.values() if task not in paused]
-        is_busy = calls or self._tasks or self._events or self.children.is_stopping
-        return bool(is_busy) or HELD in self._alarms
+        has_work = calls or self._tasks or self._events or self.children.is_stopping
+        return bool(has_work) or HELD in self._alarms
 
-    # Beginning and ending.
+    # Starting and stopping.
 
     def begin(self, start: SagaStart, arguments: bytes) -> asyncio.Future[SagaStart]:
-        """Begin a saga that the log does not have yet: its start is written with its first entry.
+        """Start a new saga, whose start record is written with its first entry.
 
-        The future is the start that stands then under its id, and nothing happens here if that is
-        another one. Whoever ends it gives up: the log is not asked again.
+        The returned future resolves to the start record stored under the saga's id. If that is a
+        different one, nothing runs here. Completing the future from outside stops further write
+        attempts.
         """
         self._start_record = start
-        self._begun = begun = asyncio.get_running_loop().create_future()
+        self._begun = started = asyncio.get_running_loop().create_future()
         self.open(arguments)
-        return begun
+        return started
 
     def open(self, arguments: bytes, entries: Sequence[Entry] = ()) -> None:
-        """Begin the saga, or go on behind these entries, which are all that stand."""
+        """Start the state machine with the complete journal, which is empty for a new saga."""
         self._function = RunningFunction(
             self._saga, arguments, self.run, self._around.threads, self._context
         )
         self.post(Opened(tuple(entries), self._around.clock.now_ms()))
 
     async def drain(self) -> None:
-        """Let what is under way end and be recorded, and begin nothing more."""
+        """Wait until running calls have ended and are recorded, without starting new ones."""
         self._is_draining = True
         self._look_idle()
         await self._idle.wait()
 
-    def drop(self, why: str = "") -> None:
-        """Stop at once, as a crash would; somebody else goes on with the saga."""
+    def drop(self, reason: str = "") -> None:
+        """Stop immediately, as a crash would, leaving the saga to be taken over."""
         if self.is_over:
             return
         self.is_over = True
@@ -181,44 +182,46 @@ class SagaDriver:
         self._marker.update(is_over=self.is_over)
         for task in (*self._tasks, *(task for _, task in self._calls.values())):
             task.cancel()
-        for alarm in self._alarms.values():
-            alarm.cancel()
+        for timer in self._alarms.values():
+            timer.cancel()
         if self._function is not None:
             self._function.drop()
         if self._begun is not None and not self._begun.done():
-            told = f"the saga may have begun, but {why or 'the coordinator closes'}"
-            self._begun.set_exception(LogUnavailable(f"{told}: start it again under the same id"))
-        self._around.left(self, why)
+            message = f"the saga may have begun, but {reason or 'the coordinator closes'}"
+            self._begun.set_exception(
+                LogUnavailable(f"{message}: start it again under the same id")
+            )
+        self._around.left(self, reason)
 
     async def look(self) -> None:
-        """Read what others have written since; raises `LogUnavailable`."""
+        """Read the entries that other writers have appended. Raises `LogUnavailable`."""
         number = self.core.next_entry
         try:
-            found = await read_entries(self._around.journal, self.run, number)
+            entries = await read_entries(self._around.journal, self.run, number)
         except ValueError as error:
             self._break(error)
             return
-        if found and self._start_record is not None:
-            self._tell_begun(self._start_record)  # whose answer may have been lost
-        for place, entry in enumerate(found, number):
+        if entries and self._start_record is not None:
+            self._tell_begun(self._start_record)  # the log's response may have been lost
+        for position, entry in enumerate(entries, number):
             if not self.is_over:
-                self.post(EntryStands(place, entry))
-        if number and not found and not await self._around.journal.entries(self.run, 0, 1):
+                self.post(EntryStands(position, entry))
+        if number and not entries and not await self._around.journal.entries(self.run, 0, 1):
             self.post(Gone())
 
-    # The loop.
+    # The input loop.
 
     def post(self, event: Event) -> None:
-        """Feed an event and start what it calls for."""
+        """Feed an input to the state machine and start the resulting actions."""
         self._events.append(event)
-        if not (self._is_posting or HELD in self._alarms):  # else it is taken later
+        if not (self._is_posting or HELD in self._alarms):  # otherwise it is processed later
             self._take_events()
 
-    def _take_events(self, held: Begin | Reply | None = None) -> None:
+    def _take_events(self, deferred: Begin | Reply | None = None) -> None:
         self._is_posting = True
         try:
-            if held is not None:
-                self._turn(held)
+            if deferred is not None:
+                self._turn(deferred)
             while self._events and not self.is_over and HELD not in self._alarms:
                 for action in self.core.step(self._events.popleft()):
                     self._perform(action)
@@ -242,12 +245,12 @@ class SagaDriver:
             case Close():
                 self._start(self._close(action))
             case Sleep(sleep, due_ms):
-                ring = partial(self._ring, sleep)
-                self._alarms[sleep] = self._around.clock.ring_at(due_ms, ring)
+                fire = partial(self._ring, sleep)
+                self._alarms[sleep] = self._around.clock.ring_at(due_ms, fire)
             case Stop(key):
-                alarm = self._alarms.pop(key, None)
-                if alarm is not None:
-                    alarm.cancel()
+                timer = self._alarms.pop(key, None)
+                if timer is not None:
+                    timer.cancel()
                 elif key in self._calls:
                     self._stop(*self._calls[key])
             case StopChild(link):
@@ -261,7 +264,7 @@ class SagaDriver:
     def _stop(self, call: Call, task: asyncio.Task[None]) -> None:
         self._around.calls.stop(task)
         if getcoroutinestate(cast(Any, task.get_coro())) == CORO_CREATED:
-            # It will never run, not even to say that it was cancelled.
+            # The task will never run, so it cannot report its own cancellation.
             del self._calls[call.started.step]
             self._events.append(
                 StepAnswered(
@@ -270,13 +273,15 @@ class SagaDriver:
             )
 
     def _turn(self, action: Begin | Reply) -> None:
-        """Let the saga function run until it waits; nothing else happens before it is known."""
+        """Run the saga function until it waits, and queue the result ahead of all other inputs."""
         function = self._function
         assert function is not None
         try:
-            asked = function.tell(action)
+            commands = function.tell(action)
         except RecordedByNewerCode as error:
-            if not self._calls:  # a step in a thread would go on while another worker repeats it
+            if (
+                not self._calls
+            ):  # a step in a thread would keep running while another worker repeats it
                 self._around.hand_over(self.run, str(error))
             self.drop(str(error))
         except TransactionError as error:
@@ -284,10 +289,10 @@ class SagaDriver:
         except RunsShort as error:
             self._hold(action, function.failures, error)
         else:
-            self._events.appendleft(Turned(tuple(asked), function.outcome))
+            self._events.appendleft(Turned(tuple(commands), function.outcome))
 
     def _hold(self, action: Begin | Reply, failures: int, error: RunsShort) -> None:
-        """Try again soon; the journal hears nothing of it, and events wait."""
+        """Retry an activation after a backoff. Nothing is recorded, and inputs queue meanwhile."""
         say_short(failures, f"saga run {self.run} waits", error)
 
         def go_on() -> None:
@@ -295,8 +300,8 @@ class SagaDriver:
             self._take_events(action)
 
         settings = self._around.engine.settings
-        pause = min(settings.retry_first * 2.0 ** min(failures, 20), settings.retry_most)
-        self._alarms[HELD] = asyncio.get_running_loop().call_later(pause, go_on)
+        delay = min(settings.retry_first * 2.0 ** min(failures, 20), settings.retry_most)
+        self._alarms[HELD] = asyncio.get_running_loop().call_later(delay, go_on)
 
     def _ring(self, sleep: StepId) -> None:
         del self._alarms[sleep]
@@ -310,12 +315,12 @@ class SagaDriver:
         await self._insist("the log", self.look)
         self.post(Due(sleep, self._around.clock.now_ms()))
 
-    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        # A context of its own: whoever began the saga is not known after a crash either.
-        return asyncio.get_running_loop().create_task(work, context=Context())
+    def _task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        # An empty context, since the caller's would not be available after a crash either.
+        return asyncio.get_running_loop().create_task(coroutine, context=Context())
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._task(work)
+    def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
 
@@ -330,36 +335,38 @@ class SagaDriver:
             self._idle.set()
 
     def _break(self, error: BaseException) -> None:
-        """A bug, ours or that of what we stand on: nothing more is done here."""
+        """Stop the driver after an unexpected error. A temporary one leads to a new takeover."""
         if is_short(error) or isinstance(error, PayloadCodecError):
             self._around.take_again(self.run)
             self.drop()
         elif not self.is_over:
-            kind, place = kind_of(error), raised_at(error)
-            fields = {"run": self.run, "error": kind, "place": place}
+            kind, location = kind_of(error), raised_at(error)
+            fields = {"run": self.run, "error": kind, "place": location}
             message = "a bug stops saga run %s here: %s at %s"
             log_event(logger, logging.CRITICAL, "broken", message, *fields.values(), **fields)
             self.drop(f"{kind} was raised")
 
-    # What takes time.
+    # Asynchronous actions.
 
     def _append_at_once(self, action: Append) -> bool:
-        """Without a task of ours; False while the clock is behind."""
+        """Start an append without a wrapper task. Return False if the local clock is too far
+        behind.
+        """
         failpoint.reach("append:before", self)
         try:
-            ours = self._written(action)
+            proposed = self._written(action)
         except LogUnavailable:
             return False
-        asked = self._ask_log(action, ours[1])
+        write = self._ask_log(action, proposed[1])
 
-        def done(answer: asyncio.Future[bytes | SagaRun | None]) -> None:
-            self._tasks.discard(answer)
-            if self.is_over or answer.cancelled():
+        def done(future: asyncio.Future[bytes | SagaRun | None]) -> None:
+            self._tasks.discard(future)
+            if self.is_over or future.cancelled():
                 return
             try:
-                failure = answer.exception()
+                failure = future.exception()
                 if failure is None:
-                    self._appended(action, ours, answer.result())
+                    self._appended(action, proposed, future.result())
                 elif isinstance(failure, LogFull) and self._has_not_begun(failure):
                     self.drop()
                 elif isinstance(failure, PayloadCodecError) and self._begun is not None:
@@ -367,18 +374,18 @@ class SagaDriver:
                         self._begun.set_exception(failure)
                     self.drop()
                 elif isinstance(failure, Exception):
-                    self._start(self._append(action, ours, failure))
+                    self._start(self._append(action, proposed, failure))
             except BaseException as error:
                 self._break(error)
 
-        context = Context()  # of its own, as a task of ours has
-        answer = context.run(asyncio.ensure_future, asked)
-        self._tasks.add(answer)
-        answer.add_done_callback(done, context=context)
+        context = Context()  # empty, as in `_create_task`
+        future = context.run(asyncio.ensure_future, write)
+        self._tasks.add(future)
+        future.add_done_callback(done, context=context)
         return True
 
     def _has_not_begun(self, failure: LogFull) -> bool:
-        """Whether nothing of it was written; who waits for its beginning is told."""
+        """Fail the pending start and return True if the full log wrote nothing of the saga."""
         if not failure.nothing_written or self._begun is None or self._begun.done():
             return False
         self._begun.set_exception(LogFull(f"the saga has not begun: {failure}"))
@@ -387,22 +394,22 @@ class SagaDriver:
     async def _append(
         self,
         action: Append,
-        ours: tuple[Entry, bytes] | None = None,
+        proposed: tuple[Entry, bytes] | None = None,
         failure: Exception | None = None,
     ) -> None:
-        """`ours` is what may stand already, in spite of the `failure`: always the same bytes."""
+        """Append an entry with retries, reusing `proposed` because it may already be stored."""
 
         async def append() -> tuple[tuple[Entry, bytes], bytes | SagaRun | None]:
-            nonlocal ours
-            ours = ours or self._written(action)
+            nonlocal proposed
+            proposed = proposed or self._written(action)
             if self._begun is not None and self._begun.done() and not action.number:
-                return ours, None  # whoever began it has given up
-            return ours, await self._ask_log(action, ours[1])
+                return proposed, None  # the caller has stopped waiting for the start
+            return proposed, await self._ask_log(action, proposed[1])
 
         self._appended(action, *await self._insist("the log", append, failure))
 
     def _ask_log(self, action: Append, entry: bytes) -> Awaitable[bytes | SagaRun | None]:
-        """Have it keep the entry, with the saga's start if that is still to be written."""
+        """Write an entry to the log, with the start record if it is a new saga's first."""
         ended_ms = self._around.clock.now_ms() if isinstance(action.events[-1], Done) else None
         journal = self._around.journal
         if self._start_record is not None and not action.number:
@@ -410,44 +417,44 @@ class SagaDriver:
         return journal.append(self.run, action.number, entry, ended_ms=ended_ms)
 
     def _appended(
-        self, action: Append, ours: tuple[Entry, bytes], standing: bytes | SagaRun | None
+        self, action: Append, proposed: tuple[Entry, bytes], stored: bytes | SagaRun | None
     ) -> None:
-        if isinstance(standing, SagaRun):
-            self._tell_begun(standing.start)
-            standing = ours[1] if standing.start.run == self.run else None
+        if isinstance(stored, SagaRun):
+            self._tell_begun(stored.start)
+            stored = proposed[1] if stored.start.run == self.run else None
         failpoint.reach("append:after", self)
-        if standing is None:
+        if stored is None:
             self.post(Gone())
-        elif standing == ours[1]:
-            self.post(EntryStands(action.number, ours[0]))
+        elif stored == proposed[1]:
+            self.post(EntryStands(action.number, proposed[0]))
         else:
-            entry = codec.decode(standing, run=self.run, number=action.number)
+            entry = codec.decode(stored, run=self.run, number=action.number)
             self.post(EntryStands(action.number, entry))
 
     def _tell_begun(self, start: SagaStart) -> None:
-        """It stands under the saga's id, and may be another one's."""
-        begun, self._begun = self._begun, None
-        if begun is not None and not begun.done():
-            begun.set_result(start)
+        """Report the start record stored under the saga's id, which may be another caller's."""
+        started, self._begun = self._begun, None
+        if started is not None and not started.done():
+            started.set_result(start)
 
     def _written(self, action: Append) -> tuple[Entry, bytes]:
-        """The entry, and its bytes. Raises `LogUnavailable` while the clock here is far behind."""
+        """Build and encode an entry. Raises `LogUnavailable` if the local clock is far behind."""
         events = self.core.course.name_attempts(action.events, self._around.engine.draw)
         entry = Entry(self.token, self._around.clock.now_ms(), events)
         try:
             return entry, codec.encode(entry, run=self.run, number=action.number)
         except ValueError as error:
-            raise ProtocolError(str(error)) from error  # to ask again would not help
+            raise ProtocolError(str(error)) from error  # retrying would not help
 
     async def _call(self, call: Call) -> None:
-        """It reports its own end, also that of a bug; only `_stop` may have to do it instead."""
+        """Run a call and report its end. `_cancel_call` does that for a task that never ran."""
         step = call.started.step
-        answered: StepAnswered | NotNow
+        completion: StepAnswered | NotNow
         failpoint.reach("call:before", self)
         try:
             self._enter_context(call)
             with self._trace.inside("step", step=call.started.name, operation=call.operation):
-                answered = await self._around.calls.call(self.run, call, self._marker)
+                completion = await self._around.calls.call(self.run, call, self._marker)
         except CannotCall as error:
             self.drop(str(error))
             return
@@ -455,17 +462,17 @@ class SagaDriver:
             if self.is_over:
                 raise
             was_stopped = self._calls[step][1].cancelling() > 0
-            answer = GivenUp() if was_stopped else failure_of(error)
+            outcome = GivenUp() if was_stopped else failure_of(error)
             if not was_stopped:
                 say_failed(self.run, call, error)
-            answered = StepAnswered(step, call.operation, answer, self._around.clock.now_ms())
+            completion = StepAnswered(step, call.operation, outcome, self._around.clock.now_ms())
         except Exception as error:
             self._break(error)
             return
         finally:
             del self._calls[step]
         failpoint.reach("call:after", self)
-        self.post(answered)
+        self.post(completion)
 
     def _enter_context(self, call: Call) -> None:
         """Set the saga's context variables in the task of a call. Raises `CannotCall`."""
@@ -477,19 +484,24 @@ class SagaDriver:
     async def _close(self, action: Close) -> None:
         failpoint.reach("close:before", self)
         step = action.started
-        close = partial(self._around.calls.close, self.run, action)
-        result = await self._insist(step.kind.resource or "the log", close)
+        fence = partial(self._around.calls.close, self.run, action)
+        result = await self._insist(step.kind.resource or "the log", fence)
         failpoint.reach("close:after", self)
         self.post(Closed(step.step, action.operation, result, self._around.clock.now_ms()))
 
     async def _insist(
-        self, what: str, ask: Callable[[], Awaitable[_T]], failure: Exception | None = None
+        self,
+        resource: str,
+        operation: Callable[[], Awaitable[_T]],
+        failure: Exception | None = None,
     ) -> _T:
         settings = self._around.engine.settings
-        pauses = (settings.retry_first, settings.retry_most)
-        return await keep_trying(what, ask, Patience.FOR_EVER, pauses, self._not_answered, failure)
+        delays = (settings.retry_first, settings.retry_most)
+        return await keep_trying(
+            resource, operation, Patience.FOR_EVER, delays, self._not_answered, failure
+        )
 
-    def _not_answered(self, what: str, failures: int, error: Exception) -> None:
+    def _not_answered(self, resource: str, failures: int, error: Exception) -> None:
         message = "saga run %s waits for %s, which has failed %d times: %s"
-        fields = {"run": self.run, "resource": what, "failures": failures, "error": str(error)}
+        fields = {"run": self.run, "resource": resource, "failures": failures, "error": str(error)}
         log_event(logger, retry_level(failures), "waits", message, *fields.values(), **fields)

@@ -1,9 +1,9 @@
-"""Runs the sagas of one open coordinator: those that begin here, and those whose owner is gone.
+"""Run the sagas of one open coordinator: those started here and those whose owner has died.
 
-Any process of a service may go on with any saga of it, and with none of another service. Whether
-its owner lives, as the members port says, only tells who should try; the journal decides. A saga
-whose owner lives and writes nothing is taken over too, after a time that grows, since it may hang
-or sleep there.
+Any process of a service may continue any of its sagas, and none of another service's. Member
+liveness only determines who should try a takeover; the journal decides who owns the saga. A live
+owner that writes nothing also loses the saga after a growing timeout, because it may be hung or
+suspended.
 """
 
 from __future__ import annotations
@@ -56,36 +56,40 @@ PAUSE_TIMES = 10
 PAUSE_SECONDS_MOST = 30.0
 
 LISTEN_SECONDS = 0.3
-"""The pause between two looks for events that were sent to the sagas which run here."""
+"""Seconds between polls for events that were sent to the sagas running here."""
 
 FORGET_SECONDS = 60.0
-"""The pause between two rounds of forgetting."""
+"""Average seconds between purges."""
 
 SILENCE_SECONDS = 600.0
-"""How long a living owner may write nothing, the first time; it doubles with each take-over.
+"""Seconds for which a live owner may write nothing. It doubles with each takeover.
 
-A plain step that takes longer is called a second time elsewhere, under the same key.
+A plain step that takes longer is called a second time elsewhere, with the same key.
 """
 
 DOUBLINGS_MOST = 10
 
 IDLE_LOCK_ROUNDS = 60
-"""Purges that skip the search for locks after it found none of a saga.
+"""Purges that skip the search for locks after one search found no saga locks.
 
 To find them, ZooKeeper has to list the names of all idempotency keys.
 """
 
 ORPHANED_SECONDS = 60.0
-"""So long a dead owner's saga waits before those who do not know its function say so."""
+"""Seconds that a dead owner's saga waits before processes that lack its function warn."""
 
 FOREIGN_SECONDS = 10.0
-"""The same for one whose function is here by its name alone, in another service."""
+"""The same delay for another service's saga whose function name is also defined here."""
 
 
 class Silent(msgspec.Struct):
-    """A saga of somebody else that has had so many entries since a time of the loop's clock.
+    """Tracks how long the journal of a saga that is not driven here has been unchanged.
 
-    `owner` is known once it was looked up. `patience` is in seconds.
+    Attributes:
+        entries: The journal's length.
+        since: The event loop time at which that length was first observed.
+        owner: The saga's owner, once it has been read.
+        takeover_timeout: Seconds of inactivity after which the saga is taken from a live owner.
     """
 
     entries: int
@@ -96,7 +100,7 @@ class Silent(msgspec.Struct):
 
 
 class SagaEngine:
-    """From `start` to `stop`, on the coordinator's event loop."""
+    """Drives, takes over and purges the sagas of one process, on the coordinator's event loop."""
 
     def __init__(
         self,
@@ -126,20 +130,20 @@ class SagaEngine:
         self._waiting: dict[RunId, list[asyncio.Future[Done | None]]] = {}
         self._silent: dict[RunId, Silent] = {}
         self._alive: set[MemberId] = set()
-        """The members that lived in the last round, or have joined since."""
+        """The members that were live in the last scan, or have joined since."""
         self._left: dict[RunId, tuple[int, str]] = {}
-        """Sagas that could not go on here: their number of entries then, and why."""
+        """Sagas that cannot continue here: the journal's length at that time, and the reason."""
         self._handed_over: dict[RunId, tuple[int, str]] = {}
         """Sagas that need newer code: the journal's length at the last check, and the reason."""
         self._undecoded: set[RunId] = set()
-        """Sagas in `_left` that are read again, because the payload codec may recover."""
+        """Sagas in `_blocked` that are read again, because the payload codec may recover."""
         self._given_up: set[RunId] = set()
-        """Sagas of ours that have no driver any more, although nothing holds them up."""
+        """Sagas of this process that lost their driver and can be taken over immediately."""
         self._background: list[asyncio.Task[None]] = []
         self._ended: BaseException | None = None
 
     def start(self) -> None:
-        """Look after sagas from now on, in the background. Harmless when it does so already."""
+        """Start the background tasks. Idempotent."""
         if self._background:
             return
         loop = asyncio.get_running_loop()
@@ -150,7 +154,7 @@ class SagaEngine:
         ]
 
     async def stop(self) -> None:
-        """Let the steps that run end within the drain timeout; others go on with their sagas."""
+        """Let running steps end within the drain timeout, then release all sagas."""
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
@@ -163,52 +167,53 @@ class SagaEngine:
         self.end(TransactionError("the coordinator is closing"))
 
     def end(self, error: BaseException) -> None:
-        """Stop where it stands; whoever waits for a saga gets the error."""
+        """Stop immediately, and raise `error` in every caller that waits for a saga."""
         self._ended = error
         for task in self._background:
             task.cancel()
         for driver in list(self.drivers.values()):
             driver.drop()
-        for waiter in [each for waiters in self._waiting.values() for each in waiters]:
+        for waiter in [future for waiters in self._waiting.values() for future in waiters]:
             if not waiter.done():
                 waiter.set_exception(error)
 
-    # Sagas that run here.
+    # Sagas that run in this process.
 
     async def begin(
         self, saga: SagaFunction[..., Any, Any], start: SagaStart, body: codec.Body
     ) -> SagaStart:
-        """Begin a saga unless one stands under its id; returns the start that stands.
+        """Start a saga unless its id is in use, and return the start record stored under that id.
 
-        Raises `LogUnavailable`, after which it may have begun.
+        Raises:
+            LogUnavailable: The saga may have started.
         """
         context = SagaContext(self._variables, saga.name, body.context)
         driver = self.drivers[start.run] = SagaDriver(self, start, saga, context)
-        begun = driver.begin(start, body.arguments)
+        started = driver.begin(start, body.arguments)
         seconds = self.engine.settings.timeout
 
         def give_up() -> None:
-            if not begun.done():
-                begun.set_exception(
+            if not started.done():
+                started.set_exception(
                     LogUnavailable(
-                        f"the log did not answer whether saga {start.saga} has begun, within "
+                        f"the log did not confirm the start of saga {start.saga} within "
                         f"{seconds:g} s: start it again under the same id"
                     )
                 )
 
         try:
-            return await in_time(begun, seconds, give_up)
+            return await in_time(started, seconds, give_up)
         except BaseException:
             self._given_up.add(start.run)
             raise
 
-    def drive(self, found: SagaRun, entries: list[Entry]) -> None:
-        """Go on with a saga behind these entries, which are all that stand."""
-        run = found.start.run
-        saga = self._definitions.functions.get(found.start.definition)
+    def drive(self, saga_run: SagaRun, entries: list[Entry]) -> None:
+        """Continue a saga in this process, given its complete journal."""
+        run = saga_run.start.run
+        saga = self._definitions.functions.get(saga_run.start.definition)
         if saga is None or run in self.drivers:
             return
-        body = codec.decode_start(found.start.body, run=run)
+        body = codec.decode_start(saga_run.start.body, run=run)
         context = SagaContext(self._variables, saga.name, body.context)
         try:
             context.check()
@@ -216,64 +221,64 @@ class SagaEngine:
             self._cannot_go_on(run, len(entries), str(error))
             return
         context.warn_if_incomplete()
-        driver = self.drivers[run] = SagaDriver(self, found.start, saga, context)
+        driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context)
         self._silent.pop(run, None)
         self._undecoded.discard(run)
         driver.open(body.arguments, entries)
 
     def look_for(self, saga: str) -> None:
-        """A saga may have begun with a transaction of this process: drive it without delay."""
+        """Drive, without waiting for a scan, a saga that a local commit may have started."""
         task = asyncio.get_running_loop().create_task(self._find(saga))
         self._background.append(task)
         task.add_done_callback(self._background.remove)
 
     async def _find(self, saga: str) -> None:
-        with suppress(LogUnavailable):  # the next round finds it
-            found = await self.journal.find_saga(saga)
-            if found is not None and not found.entries:
-                self.drive(found, [])
+        with suppress(LogUnavailable):  # the next scan finds it
+            saga_run = await self.journal.find_saga(saga)
+            if saga_run is not None and not saga_run.entries:
+                self.drive(saga_run, [])
 
     def told(self, run: RunId, done: Done) -> None:
-        """See `Surroundings.told`."""
+        """Deliver a saga's durable outcome to the callers that wait for it."""
         for waiter in self._waiting.pop(run, ()):
             if not waiter.done():
                 waiter.set_result(done)
 
-    def left(self, driver: SagaDriver, why: str) -> None:
-        """See `Surroundings.left`."""
+    def left(self, driver: SagaDriver, reason: str) -> None:
+        """Remove a stopped driver. `reason` is set if the saga cannot continue here."""
         self.drivers.pop(driver.run, None)
         self._silent.pop(driver.run, None)
-        if why:
-            self._cannot_go_on(driver.run, driver.core.next_entry, why)
+        if reason:
+            self._cannot_go_on(driver.run, driver.core.next_entry, reason)
 
-    def hand_over(self, run: RunId, why: str) -> None:
-        """See `Surroundings.hand_over`."""
-        self._handed_over[run] = -1, why
+    def hand_over(self, run: RunId, reason: str) -> None:
+        """Release the saga at the next scan, because it needs newer code."""
+        self._handed_over[run] = -1, reason
 
     def take_again(self, run: RunId) -> None:
-        """See `Surroundings.take_again`."""
+        """Let the next scan take the saga over again, after a temporary shortage."""
         self._given_up.add(run)
 
-    def _cannot_go_on(self, run: RunId, entries: int, why: str) -> None:
-        """Leave it alone here until somebody else has written."""
-        if self._left.get(run) == (entries, why) and run in self._undecoded:
+    def _cannot_go_on(self, run: RunId, entries: int, reason: str) -> None:
+        """Skip the saga in this process until its journal grows."""
+        if self._left.get(run) == (entries, reason) and run in self._undecoded:
             return
-        self._left[run] = entries, why
-        message = "saga run %s does not go on here: %s"
-        log_event(logger, logging.WARNING, "left", message, run, why, run=run, why=why)
+        self._left[run] = entries, reason
+        message = "saga run %s cannot continue in this process: %s"
+        log_event(logger, logging.WARNING, "left", message, run, reason, run=run, why=reason)
 
     def why_left(self, run: RunId, entries: int) -> str:
-        """Why it cannot go on here as it stands with so many entries; nothing if it can."""
-        then, why = self._left.get(run, (0, ""))
-        return why if then == entries else ""
+        """Return why the saga cannot continue here at this journal length, or an empty string."""
+        blocked_at, reason = self._left.get(run, (0, ""))
+        return reason if blocked_at == entries else ""
 
     @property
     def is_waited_for(self) -> bool:
-        """Somebody waits here for the end of a saga."""
+        """True if a caller in this process waits for a saga to end."""
         return bool(self._waiting)
 
     async def until_told(self, run: RunId, seconds: float) -> Done | None:
-        """Wait up to so long for the end of a saga that is driven here; None if it has not come."""
+        """Wait up to `seconds` for a locally driven saga to end. Return None on timeout."""
         if self._ended is not None:
             raise self._ended
         waiter: asyncio.Future[Done | None] = asyncio.get_running_loop().create_future()
@@ -291,258 +296,268 @@ class SagaEngine:
             if not waiters and self._waiting.get(run) is waiters:
                 del self._waiting[run]
 
-    # Sagas of others.
+    # Sagas of other processes.
 
     async def _keep_looking(self) -> None:
         clock = asyncio.get_running_loop().time
         while True:
-            began, self._liveness_wait = clock(), 0.0
+            started_at, self._liveness_wait = clock(), 0.0
             try:
                 await self._look()
-            except Exception as error:  # threads may be short; the next round tries again
-                known = isinstance(error, LogUnavailable)
-                why = str(error) if known else f"{kind_of(error)} at {raised_at(error)}"
-                message = "cannot look after sagas now: %s"
-                log_event(logger, logging.WARNING, "not-looked", message, why, error=why)
-            scan_seconds = clock() - began - self._liveness_wait
-            pause = pause_after(scan_seconds, self.engine.settings.sweep_interval)
-            await until_one_dies(self.engine.living, self._alive, pause * random.uniform(0.5, 1.0))
+            except Exception as error:  # perhaps a thread shortage; the next scan retries
+                is_expected = isinstance(error, LogUnavailable)
+                reason = str(error) if is_expected else f"{kind_of(error)} at {raised_at(error)}"
+                message = "cannot scan sagas now: %s"
+                log_event(logger, logging.WARNING, "not-looked", message, reason, error=reason)
+            scan_seconds = clock() - started_at - self._liveness_wait
+            delay = pause_after(scan_seconds, self.engine.settings.sweep_interval)
+            await until_one_dies(self.engine.living, self._alive, delay * random.uniform(0.5, 1.0))
 
     async def _keep_listening(self) -> None:
-        """Wake sagas that wait for an event soon after somebody has sent it."""
+        """Poll the journals of sagas that wait for events, so that they resume promptly."""
         clock = asyncio.get_running_loop().time
-        pause = LISTEN_SECONDS
+        delay = LISTEN_SECONDS
         while True:
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             waiting = {
                 run: driver.core.next_entry
                 for run, driver in self.drivers.items()
                 if driver.core.awaits_events
             }
-            began = clock()
-            with suppress(LogUnavailable):  # which others tell of
+            started_at = clock()
+            with suppress(LogUnavailable):  # the scan loop reports outages
                 grown = await self.journal.grown(waiting) if waiting else ()
-                pause = pause_after(clock() - began, LISTEN_SECONDS)
-                looking = [self.drivers[run].look() for run in grown if run in self.drivers]
-                await asyncio.gather(*looking)
+                delay = pause_after(clock() - started_at, LISTEN_SECONDS)
+                checks = [self.drivers[run].look() for run in grown if run in self.drivers]
+                await asyncio.gather(*checks)
 
     async def _look(self) -> None:
-        """One round: hear what people have written, and take over what nobody drives."""
-        known, resting = self._alive, list[SagaRun]()
-        driven, given_up = list(self.drivers.values()), set(self._given_up)
+        """Scan unfinished sagas: read operators' entries, and take over those without an owner."""
+        previously_alive, idle_sagas = self._alive, list[SagaRun]()
+        driven, to_retake = list(self.drivers.values()), set(self._given_up)
         seen: set[RunId] = set()
         after: RunId | None = None
         while True:
             page = await self.journal.sagas(after, PAGE)
             alive = self.engine.known
-            if any(found.start.run not in self.drivers for found in page.runs):
-                alive = await self._list_members()  # only now: who has just joined is not dead
+            if any(saga_run.start.run not in self.drivers for saga_run in page.runs):
+                alive = (
+                    await self._list_members()
+                )  # after the read, so that a new member is not presumed dead
             if after is None:
                 self._alive = set(alive)
-            # Whoever looks for the first time may come after the death of all others.
-            somebody_died = not known or bool(known - alive.keys())
-            seen.update(found.start.run for found in page.runs)
-            # In an order of our own, since others look too: who comes second finds it taken.
+            # The first scan may come after all other members have died.
+            member_died = not previously_alive or bool(previously_alive - alive.keys())
+            seen.update(saga_run.start.run for saga_run in page.runs)
+            # Each member scans in a different order, which reduces contention for takeovers.
             runs = sorted(page.runs, key=self._turn)
-            look_at = partial(
-                self._look_at, alive=alive, somebody_died=somebody_died, resting=resting
+            check = partial(
+                self._look_at, alive=alive, somebody_died=member_died, resting=idle_sagas
             )
-            await _some_at_a_time(look_at, runs)
+            await _some_at_a_time(check, runs)
             after = page.after
             if after is None:
                 break
-        await _some_at_a_time(self._go_on_with, resting)
+        await _some_at_a_time(self._go_on_with, idle_sagas)
         for driver in driven:
             if driver.run not in seen:
-                await driver.look()  # somebody else has brought it to its end
-        self._silent = {run: each for run, each in self._silent.items() if run in seen}
-        self._left = {run: each for run, each in self._left.items() if run in seen}
+                await driver.look()  # another process has finished it
+        self._silent = {run: info for run, info in self._silent.items() if run in seen}
+        self._left = {run: info for run, info in self._left.items() if run in seen}
         self._handed_over = {run: v for run, v in self._handed_over.items() if run in seen}
         self._undecoded &= self._left.keys()
-        self._given_up -= given_up - seen - self.drivers.keys()
+        self._given_up -= to_retake - seen - self.drivers.keys()
 
     async def _list_members(self) -> Mapping[MemberId, Beat]:
-        """Return the living members. Waiting for their heartbeats does not count as scan time."""
+        """Return the live members. Waiting for their heartbeats does not count as scan time."""
         clock = asyncio.get_running_loop().time
-        began = clock()
+        started_at = clock()
         try:
             return await self.engine.alive()
         finally:
-            self._liveness_wait += clock() - began
+            self._liveness_wait += clock() - started_at
 
-    def _turn(self, found: SagaRun) -> int:
-        return hash((found.start.run, self.engine.member))
+    def _turn(self, saga_run: SagaRun) -> int:
+        return hash((saga_run.start.run, self.engine.member))
 
     async def _look_at(
         self,
-        found: SagaRun,
+        saga_run: SagaRun,
         *,
         alive: Mapping[MemberId, Beat],
         somebody_died: bool,
         resting: list[SagaRun],
     ) -> None:
-        """Go on with it if nobody else does; one that is `resting` can wait for the others."""
-        run = found.start.run
+        """Take over a saga if necessary. An idle one goes into `idle_sagas`, to be taken last."""
+        run = saga_run.start.run
         driver = self.drivers.get(run)
         if driver is not None:
-            if found.entries > driver.core.next_entry:
+            if saga_run.entries > driver.core.next_entry:
                 await driver.look()
             return
         if run in self._handed_over:
             with suppress(ValueError):  # an unreadable journal is reported below
-                await self._release_if_owned(found, *self._handed_over[run])
+                await self._release_if_owned(saga_run, *self._handed_over[run])
         if self.engine.duty.obeys.drains:
-            return  # others take over what is left behind
-        if self.why_left(run, found.entries) and run not in self._undecoded:
-            return  # it could not go on here, and nobody has written since
+            return  # a draining process takes nothing over
+        if self.why_left(run, saga_run.entries) and run not in self._undecoded:
+            return  # still blocked, since the journal is unchanged
         try:
-            saga = self._definitions.functions.get(found.start.definition)
+            saga = self._definitions.functions.get(saga_run.start.definition)
             if saga is None:
-                await self._look_at_unknown(found, alive)
-            elif await self._is_free(found, alive, somebody_died=somebody_died):
-                service = body_of(found.start).service
-                if service and (why := self._services.why_another(service, saga)):
-                    self._leave_to(service, found, why)
+                await self._look_at_unknown(saga_run, alive)
+            elif await self._is_free(saga_run, alive, somebody_died=somebody_died):
+                service = body_of(saga_run.start).service
+                if service and (reason := self._services.why_another(service, saga)):
+                    self._leave_to(service, saga_run, reason)
                     return
                 entries = await read_entries(self.journal, run)
-                course = Course.read(entries)
-                if len(entries) != found.entries:
-                    return  # somebody is at work on it
+                state = Course.read(entries)
+                if len(entries) != saga_run.entries:
+                    return  # another process is working on it
                 if (
-                    course.resting is not None
-                    and (course.resting.until_ms or inf) > self.engine.clock.now_ms()
+                    state.resting is not None
+                    and (state.resting.until_ms or inf) > self.engine.clock.now_ms()
                 ):
-                    resting.append(found)
+                    resting.append(saga_run)
                 else:
-                    self._take_over(found, entries, course)
-        except ValueError as error:  # it is damaged, or of a newer version: the others go on
-            self._cannot_go_on(run, found.entries, str(error))
+                    self._take_over(saga_run, entries, state)
+        except ValueError as error:  # damaged or too new; continue with the other sagas
+            self._cannot_go_on(run, saga_run.entries, str(error))
             if isinstance(error, PayloadCodecError) and self.engine.payloads.codec is not None:
                 self._undecoded.add(run)
 
-    async def _look_at_unknown(self, found: SagaRun, alive: Mapping[MemberId, Beat]) -> None:
-        """It may be another service's; but if nobody goes on with it, its function is gone."""
-        if not await self._is_free(found, alive, somebody_died=False):
+    async def _look_at_unknown(self, saga_run: SagaRun, alive: Mapping[MemberId, Beat]) -> None:
+        """Warn about a saga whose function is unknown here, if no other service continues it."""
+        if not await self._is_free(saga_run, alive, somebody_died=False):
             return
-        silent = self._silent[found.start.run]
-        silence = asyncio.get_running_loop().time() - silent.since
-        is_parked = found.entries and not silent.owner  # which its own processes have told
-        if silence > ORPHANED_SECONDS and not is_parked:
-            name = found.start.definition
-            why = (
-                f"no process has gone on with it for {silence:.0f} s, and this process has no "
-                f"saga {name}; if that was renamed, say @sagas.saga(name={name!r})"
+        inactivity = self._silent[saga_run.start.run]
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        is_parked = (
+            saga_run.entries and not inactivity.owner
+        )  # its own service has already reported that
+        if inactive_seconds > ORPHANED_SECONDS and not is_parked:
+            name = saga_run.start.definition
+            reason = (
+                f"no process has continued it for {inactive_seconds:.0f} s, and this "
+                "process has no saga "
+                f"{name}; if that was renamed, use @sagas.saga(name={name!r})"
             )
-            self._cannot_go_on(found.start.run, found.entries, why)
+            self._cannot_go_on(saga_run.start.run, saga_run.entries, reason)
 
-    def _leave_to(self, service: Service, found: SagaRun, why: str) -> None:
-        """Say so once, if its own processes do not go on with it. It is compared again later."""
-        run, silent = found.start.run, self._silent[found.start.run]
-        silence = asyncio.get_running_loop().time() - silent.since
-        is_parked = found.entries and not silent.owner
-        if silence > FOREIGN_SECONDS and not is_parked and not silent.is_told:
-            silent.is_told = True
+    def _leave_to(self, service: Service, saga_run: SagaRun, reason: str) -> None:
+        """Warn once if another service does not continue its saga. Later scans check it again."""
+        run, inactivity = saga_run.start.run, self._silent[saga_run.start.run]
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        is_parked = saga_run.entries and not inactivity.owner
+        if inactive_seconds > FOREIGN_SECONDS and not is_parked and not inactivity.is_told:
+            inactivity.is_told = True
             message = (
                 "saga run %s waits for its own service, %s, and this process is of another one: %s"
             )
-            fields = {"run": run, "service": service.shown, "why": why}
+            fields = {"run": run, "service": service.shown, "why": reason}
             log_event(logger, logging.WARNING, "foreign", message, *fields.values(), **fields)
 
-    async def _go_on_with(self, found: SagaRun) -> None:
-        entries = await read_entries(self.journal, found.start.run)
-        if len(entries) == found.entries:
-            self._take_over(found, entries, Course.read(entries))
+    async def _go_on_with(self, saga_run: SagaRun) -> None:
+        entries = await read_entries(self.journal, saga_run.start.run)
+        if len(entries) == saga_run.entries:
+            self._take_over(saga_run, entries, Course.read(entries))
 
-    def _take_over(self, found: SagaRun, entries: list[Entry], course: Course) -> None:
-        """Go on with a saga, unless others have to because of a step that is not defined here."""
-        steps = {step.started.name for step in course.left()}
+    def _take_over(self, saga_run: SagaRun, entries: list[Entry], state: Course) -> None:
+        """Drive a saga, unless it needs a step or a value that this process does not define."""
+        steps = {step.started.name for step in state.left()}
         missing = steps - self._definitions.steps.keys()
         if missing:
-            why = f"this process has no step {', '.join(sorted(missing))}"
-            self._cannot_go_on(found.start.run, len(entries), why)
-        elif why := explain_newer_step(course, self._definitions.steps):
-            self._cannot_go_on(found.start.run, len(entries), why)
+            reason = f"this process has no step {', '.join(sorted(missing))}"
+            self._cannot_go_on(saga_run.start.run, len(entries), reason)
+        elif reason := explain_newer_step(state, self._definitions.steps):
+            self._cannot_go_on(saga_run.start.run, len(entries), reason)
         else:
-            self.drive(found, entries)
+            self.drive(saga_run, entries)
 
-    async def _release_if_owned(self, found: SagaRun, checked: int, why: str) -> None:
-        """Give up a saga that needs newer code, since others wait long for a living owner."""
-        run = found.start.run
-        if checked == found.entries:
+    async def _release_if_owned(self, saga_run: SagaRun, checked: int, reason: str) -> None:
+        """Release a saga that needs newer code, since others wait a long time for a live owner."""
+        run = saga_run.start.run
+        if checked == saga_run.entries:
             return
         entries = await read_entries(self.journal, run)
         if _owner(entries)[0] != self.engine.member:
-            self._handed_over[run] = len(entries), why
+            self._handed_over[run] = len(entries), reason
         elif await give_up_ownership(self.journal, run, len(entries), self.clock.now_ms()):
-            self._handed_over[run] = self._left[run] = len(entries) + 1, why
+            self._handed_over[run] = self._left[run] = len(entries) + 1, reason
 
     async def _is_free(
-        self, found: SagaRun, alive: Mapping[MemberId, Beat], *, somebody_died: bool
+        self, saga_run: SagaRun, alive: Mapping[MemberId, Beat], *, somebody_died: bool
     ) -> bool:
-        """Whether to take it over: its owner is dead, or has written nothing for long."""
+        """Return whether the saga's owner is dead or has been inactive for too long."""
         now = asyncio.get_running_loop().time()
-        silent = self._silent.get(found.start.run)
-        if silent is None or silent.entries != found.entries:
-            silent = self._silent[found.start.run] = Silent(found.entries, now)
-            if not somebody_died or not found.entries:
-                return False  # who writes is at work: his journal is read only once he is silent
-        if found.start.run in self._given_up:
+        inactivity = self._silent.get(saga_run.start.run)
+        if inactivity is None or inactivity.entries != saga_run.entries:
+            inactivity = self._silent[saga_run.start.run] = Silent(saga_run.entries, now)
+            if not somebody_died or not saga_run.entries:
+                return False  # the journal is read only once it has stopped growing
+        if saga_run.start.run in self._given_up:
             return True
-        if silent.owner is None:
+        if inactivity.owner is None:
             try:
-                silent.owner, owners = _owner(await read_entries(self.journal, found.start.run))
+                inactivity.owner, owners = _owner(
+                    await read_entries(self.journal, saga_run.start.run)
+                )
             except PayloadCodecError:
-                outline = await read_outline(self.journal, found.start.run)
-                silent.owner, owners = MemberId("" if outline.is_parked else outline.owner or ""), 1
+                outline = await read_outline(self.journal, saga_run.start.run)
+                inactivity.owner, owners = (
+                    MemberId("" if outline.is_parked else outline.owner or ""),
+                    1,
+                )
             doublings = min(owners, DOUBLINGS_MOST)
-            silent.patience = SILENCE_SECONDS * 2.0**doublings * random.uniform(0.5, 1.0)
-        return silent.owner not in alive or now - silent.since > silent.patience
+            inactivity.patience = SILENCE_SECONDS * 2.0**doublings * random.uniform(0.5, 1.0)
+        return inactivity.owner not in alive or now - inactivity.since > inactivity.patience
 
     async def _keep_forgetting(self) -> None:
         rounds_to_skip = 0
         while True:
             await asyncio.sleep(FORGET_SECONDS * random.uniform(0.5, 1.5))
             try:
-                found = await forget_sagas(self._coordinator, self.journal, keep)
+                result = await forget_sagas(self._coordinator, self.journal, keep)
                 rounds_to_skip -= 1
-                if found.sagas and rounds_to_skip < 0:
+                if result.sagas and rounds_to_skip < 0:
                     is_used = await free_what_ended_sagas_held(self.engine.log)
                     rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
             except LogUnavailable as error:
-                message = "ended sagas are forgotten later: %s"
+                message = "purging ended sagas failed and will be retried: %s"
                 log_event(
                     logger, logging.WARNING, "not-forgotten", message, error, error=str(error)
                 )
                 continue
-            for name, why in found.left.items():
-                message = "%s keeps the rows of forgotten sagas: %s"
+            for name, reason in result.left.items():
+                message = "%s still has barrier rows of purged sagas: %s"
                 log_event(
-                    logger, logging.WARNING, "rows-left", message, name, why, participant=name
+                    logger, logging.WARNING, "rows-left", message, name, reason, participant=name
                 )
 
 
 async def _some_at_a_time(
-    look: Callable[[SagaRun], Coroutine[Any, Any, None]], runs: Sequence[SagaRun]
+    check: Callable[[SagaRun], Coroutine[Any, Any, None]], runs: Sequence[SagaRun]
 ) -> None:
-    """Since a log under load answers them together, as fast as one of them."""
+    """Check sagas in concurrent batches, which a loaded log serves as fast as a single read."""
     for first in range(0, len(runs), LOOKED_AT_ONCE):
-        looking = [look(found) for found in runs[first : first + LOOKED_AT_ONCE]]
-        for error in await asyncio.gather(*looking, return_exceptions=True):
+        checks = [check(saga_run) for saga_run in runs[first : first + LOOKED_AT_ONCE]]
+        for error in await asyncio.gather(*checks, return_exceptions=True):
             if error is not None:
                 raise error
 
 
 def pause_after(seconds: float, interval: float) -> float:
-    """Before the next round, if one took so many seconds.
+    """Return the delay before the next poll, given that the last one took `seconds`.
 
-    A round reads every saga that has not ended. With many thousands of them, which sleep for days
-    perhaps, it takes longer, and must not become all that a process does.
+    A scan reads every unfinished saga. With many thousands of sleeping sagas it gets slow, and must
+    not take up all of the process's time.
     """
     return max(interval, min(seconds * PAUSE_TIMES, PAUSE_SECONDS_MOST))
 
 
 def _owner(entries: Iterable[Entry]) -> tuple[MemberId, int]:
-    """Who is at the saga, and how many have been; nobody after it was parked, whoever did it."""
+    """Return the current owner, which is empty while parked, and the number of owners so far."""
     owner, owners = MemberId(""), 0
     for entry in entries:
         for event in entry.events:

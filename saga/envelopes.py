@@ -1,7 +1,7 @@
 """Stored form of journal entries and start records under a payload codec.
 
 The whole entry is encoded, so a new kind of event cannot leak. An outline without user data stays
-readable, for processes that lack the key: they display the state and forget ended sagas.
+readable for processes that lack the key: they display the state and purge ended sagas.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class _EntryEnvelope(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _StartEnvelope(msgspec.Struct, array_like=True, frozen=True):
-    """`outline` has only service and state. `digests` replaces `body` once it is forgotten."""
+    """`outline` has only service and state. `digests` replaces `body` once the saga is purged."""
 
     outline: codec.Body
     digests: bytes
@@ -107,7 +107,7 @@ def encode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
 
 
 def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
-    """Reverse `encode_start` or `forget_start`. An undecodable record is returned as is."""
+    """Reverse `encode_start` or `purge_start`. An undecodable record is returned as is."""
     if not is_encoded(start.body):
         return start
     try:
@@ -133,7 +133,7 @@ def outline_start(start: SagaStart) -> codec.Body:
 
 
 def forget_start(start: SagaStart, state: str) -> bytes:
-    """Return the body to keep with the id of a forgotten saga; no key is needed.
+    """Return the body to retain with the id of a purged saga; no key is needed.
 
     Raises:
         ValueError: The record is damaged.

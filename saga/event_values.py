@@ -70,7 +70,7 @@ class EventType:
     """The type that a saga function expects of an event.
 
     Attributes:
-        shape: Its JSON schema, for senders in other processes.
+        schema: Its JSON schema, for senders in other processes.
     """
 
     def __init__(self, annotation: Any, name: str) -> None:
@@ -84,23 +84,23 @@ class EventType:
         if self._has_classes and self.shape:
             _types_by_shape[self.shape] = self
 
-    def read(self, data: bytes, awaited_shape: bytes = b"") -> EventValue:
+    def read(self, data: bytes, awaited_schema: bytes = b"") -> EventValue:
         """Read a value that was sent.
 
         Args:
             data: The result of `encode_event`.
-            awaited_shape: The shape in the journal, which newer code may have recorded.
+            awaited_schema: The schema in the journal, which newer code may have recorded.
 
         Raises:
             UnknownToThisCode: The value has a field that only newer code defines.
-            CodecError: The value does not fit.
+            CodecError: The value is invalid.
         """
         if (cls := self._sent_class(data)) is not None:
             if stored.is_exact(data) or not self._hint.member(cls).args:
                 return EventValue(Codec(cls).decode(data))
             plain.reject_unknown_fields(stored.parse(data), self.codec.annotation)
-        if awaited_shape and awaited_shape != self.shape:
-            declared = shapes.declared_parts(awaited_shape, stored.to_plain(data))
+        if awaited_schema and awaited_schema != self.shape:
+            declared = shapes.declared_parts(awaited_schema, stored.to_plain(data))
             plain.reject_unknown_fields(declared, self.codec.annotation)
         value = self._validate(data)
         if not self._has_classes:
@@ -140,19 +140,21 @@ class EventType:
         return msgspec.convert(value, self.codec.annotation)
 
 
-def explain_misfit(shape: bytes, data: bytes) -> str:
-    """Return why a value does not fit the awaited shape, or an empty string if it may fit.
+def explain_misfit(schema: bytes, data: bytes) -> str:
+    """Return why a value does not match the awaited schema, or an empty string if it may match.
 
     The type itself validates the value if this process has it, and its JSON schema otherwise.
     """
-    known = _types_by_shape.get(shape) or _loaded_type(shape)
-    if known is None:
-        class_name = shapes.class_tag(shape).rpartition(":")[2].rpartition(".")[2]
+    event_type = _types_by_shape.get(schema) or _loaded_type(schema)
+    if event_type is None:
+        class_name = shapes.class_tag(schema).rpartition(":")[2].rpartition(".")[2]
         if class_name and data.endswith(mark_of(class_name)):
             return ""
-        return shapes.misfit(shape, msgspec.json.encode(stored.to_plain(data, reveal_secrets=True)))
+        return shapes.misfit(
+            schema, msgspec.json.encode(stored.to_plain(data, reveal_secrets=True))
+        )
     try:
-        known.read(data)
+        event_type.read(data)
     except UnknownToThisCode:
         return ""
     except CodecError as error:
@@ -160,8 +162,8 @@ def explain_misfit(shape: bytes, data: bytes) -> str:
     return ""
 
 
-def _loaded_type(shape: bytes) -> EventType | None:
-    tag = shapes.class_tag(shape)
+def _loaded_type(schema: bytes) -> EventType | None:
+    tag = shapes.class_tag(schema)
     try:
         cls = find_class(tag) if tag else None
     except LookupError:
@@ -169,4 +171,4 @@ def _loaded_type(shape: bytes) -> EventType | None:
     if cls is None or not records.is_pydantic(cls) or name_class(cls) != tag:
         return None
     loaded = EventType(cls, "")
-    return loaded if loaded.shape == shape else None
+    return loaded if loaded.shape == schema else None

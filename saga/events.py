@@ -1,7 +1,7 @@
-"""What a saga is told and what it asks for: the vocabulary of `saga.protocol`.
+"""Inputs and outputs of the saga state machine.
 
-An event says what happened, an action what to do next. Both are values. What is written down of it
-has the words of `saga.model`.
+An input reports what happened, and an action specifies what to do next. Both are immutable values.
+The events that are stored in the journal are in `saga.core.model`.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from syncpoint.saga.model import (
     StepId,
 )
 
-# Events: what happened.
+# Inputs.
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """The first event: all entries of the journal that stand, none for a saga that begins.
+    """The first input: all entries of the journal, or none for a new saga.
 
     `clock_ms` is the current time, which shows whether the saga's deadline has passed.
     """
@@ -36,9 +36,9 @@ class Opened(msgspec.Struct, frozen=True):
 
 
 class Turned(msgspec.Struct, frozen=True):
-    """The saga function has run until all of its tasks wait, or to its end.
+    """The saga function ran until all its tasks were waiting, or until it ended.
 
-    `asked` is what it asked for meanwhile, in order. Answers `Begin` and `Reply`.
+    `commands` are those that it issued, in order. Follows `StartFunction` or `ResumeFunction`.
     """
 
     asked: tuple[Asked, ...] = ()
@@ -46,16 +46,17 @@ class Turned(msgspec.Struct, frozen=True):
 
 
 class Unfit(msgspec.Struct, frozen=True, gc=False):
-    """The saga function cannot be run here, for that reason. Answers `Begin` and `Reply`."""
+    """The saga function cannot run in this process. Follows `StartFunction` or `ResumeFunction`."""
 
     reason: str
 
 
 class StepAnswered(msgspec.Struct, frozen=True, gc=False):
-    """A `Call` came to its end, at `clock_ms`; after a `Stop` perhaps with `GivenUp`.
+    """A `CallStep` ended at `clock_ms`; after `CancelOperation`, possibly with `StepAbandoned`.
 
-    `counts` is False for a failure that is an outage of the log or of a resource. `is_final` says
-    that it would happen at each repetition: what the step returns cannot be recorded.
+    Attributes:
+        counts: False for a failure that is an outage of the log or of a resource.
+        is_final: The failure would recur at every retry, such as a result that cannot be recorded.
     """
 
     step: StepId
@@ -67,9 +68,9 @@ class StepAnswered(msgspec.Struct, frozen=True, gc=False):
 
 
 class NotNow(msgspec.Struct, frozen=True, gc=False):
-    """A `Call` came to nothing, as far as is known, for want of something that comes back.
+    """A `CallStep` failed for lack of threads, files, memory or connections.
 
-    Threads, files, memory or connections are short. It is called again, and nothing is written.
+    The step is called again, and nothing is written to the journal.
     """
 
     step: StepId
@@ -77,7 +78,7 @@ class NotNow(msgspec.Struct, frozen=True, gc=False):
 
 
 class Closed(msgspec.Struct, frozen=True, gc=False):
-    """Answers `Close`. `result` is that of the attempt that took effect; None: none did or will."""
+    """Result of `FenceStep`. `result` is None if no attempt took effect or ever will."""
 
     step: StepId
     operation: Operation
@@ -86,16 +87,16 @@ class Closed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Due(msgspec.Struct, frozen=True, gc=False):
-    """The time of a `Sleep` has come."""
+    """The timer of a `StartTimer` has expired."""
 
     sleep: StepId
     clock_ms: int
 
 
 class EntryStands(msgspec.Struct, frozen=True, gc=False):
-    """Entry `number` of the journal stands, whoever wrote it. Answers `Append`.
+    """The journal holds `entry` at `number`, from this writer or another.
 
-    It may also be read while nothing is being appended: a person may have written it.
+    It follows `AppendEntry`, but may also arrive without one, for example for an operator's entry.
     """
 
     number: int
@@ -103,7 +104,7 @@ class EntryStands(msgspec.Struct, frozen=True, gc=False):
 
 
 class Gone(msgspec.Struct, frozen=True, gc=False):
-    """The run has been forgotten: nothing can be appended to its journal any more."""
+    """The run has been purged, so nothing can be appended to its journal."""
 
 
 class MarkerNeeded(msgspec.Struct, frozen=True):
@@ -111,7 +112,7 @@ class MarkerNeeded(msgspec.Struct, frozen=True):
 
 
 class ChildNoted(msgspec.Struct, frozen=True, gc=False):
-    """A step wants to start a child, or there is news about a `StopChild`."""
+    """A step is about to start a child saga, or a `StopChild` has made progress."""
 
     record: ChildRecord
 
@@ -130,17 +131,17 @@ Event = (
     | Gone
 )
 
-# Actions: what to do next.
+# Actions.
 
 
 class Begin(msgspec.Struct, frozen=True, gc=False):
-    """Begin the saga function at this time; answer with `Turned` before any other event."""
+    """Start the saga function at this time. The next input must be the activation's result."""
 
     clock_ms: int
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """Give the saga function this answer; answer with `Turned` before any other event."""
+    """Deliver a response to the saga function. The next input must be the activation's result."""
 
     key: StepId
     answer: Answer
@@ -148,10 +149,10 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 
 
 class Append(msgspec.Struct, frozen=True, gc=False):
-    """Record these events as entry `number`, until the log answers, always the same bytes.
+    """Write these events as entry `number`, retrying with the same bytes until the log responds.
 
-    The writer adds what the core cannot know: its token, its clock, and to the `Started`,
-    `Retried` and `CompensationStarted` of what is transactional the id of a fresh transaction.
+    The writer adds what the state machine cannot know: its token, its clock, and a new transaction
+    id in each `StepStarted`, `AttemptRetried` and `CompensationStarted` of a transactional step.
     """
 
     number: int
@@ -159,11 +160,12 @@ class Append(msgspec.Struct, frozen=True, gc=False):
 
 
 class Call(msgspec.Struct, frozen=True, gc=False):
-    """Run a step, or its compensation; the journal says already that it started.
+    """Run a step or its compensation. Its start is already in the journal.
 
-    `attempt` is the transaction to run it in, if it is transactional. `result` is for a
-    compensation: what the step returned, or None when nobody knows whether it happened. `failures`
-    is how often it has failed by now: wait accordingly.
+    Attributes:
+        attempt: The transaction to run it in, if it is transactional.
+        result: For a compensation, the step's result; None if the step's effect is unknown.
+        failures: The number of failures so far, which determines the backoff.
     """
 
     started: Started
@@ -174,9 +176,10 @@ class Call(msgspec.Struct, frozen=True, gc=False):
 
 
 class Close(msgspec.Struct, frozen=True, gc=False):
-    """See to it that no call that is still under way can take effect, and tell whether one did.
+    """Prevent any call in progress from taking effect, and report whether one did.
 
-    A transactional attempt is decided; for a barrier step a row of its own is inserted.
+    For a transactional step this decides the attempt; for a barrier step it inserts the barrier
+    row.
     """
 
     started: Started
@@ -185,35 +188,35 @@ class Close(msgspec.Struct, frozen=True, gc=False):
 
 
 class Stop(msgspec.Struct, frozen=True, gc=False):
-    """Cancel the `Call` of a step, which answers all the same, or a `Sleep`, which does not."""
+    """Cancel a `CallStep`, which still reports its end, or a `StartTimer`, which does not."""
 
     key: StepId
 
 
 class StopChild(msgspec.Struct, frozen=True, gc=False):
-    """Cancel a child saga and wait for its end; answer with `ChildNoted`."""
+    """Cancel a child saga and wait for its end; respond with `ChildReported`."""
 
     link: ChildLinked
 
 
 class Sleep(msgspec.Struct, frozen=True, gc=False):
-    """Answer `Due` when the clock says so many milliseconds since the epoch."""
+    """Respond with `TimerDue` at `due_ms`, in milliseconds since the epoch."""
 
     sleep: StepId
     due_ms: int
 
 
 class Tell(msgspec.Struct, frozen=True, gc=False):
-    """The end stands: tell everybody who waits. Nothing else is ever told to them."""
+    """Report the saga's durable outcome to all waiters. They are notified of nothing else."""
 
     done: Done
 
 
 class Leave(msgspec.Struct, frozen=True, gc=False):
-    """Stop all that is under way here, as a crash would, and begin nothing for this saga.
+    """Stop all work on this saga in this process, as a crash would.
 
-    Somebody else has taken it over, or it is parked, and then `parked` says why. Whoever wants to
-    try again opens it anew.
+    Either another process has taken the saga over, or it is parked and `parked` is the reason. To
+    try again, load the journal into a new state machine.
     """
 
     parked: str = ""

@@ -1,9 +1,8 @@
-"""Forgetting sagas that have ended: their journals, then the rows behind their barriers, and much
-later their ids.
+"""Purge ended sagas: first their journals, then their barrier rows, and much later their ids.
 
-Each process that runs sagas calls `forget_sagas` now and then; several may do so at once. What a
-saga was asked for and how it ended stays with its id. So a caller that starts it again is answered,
-and it does not run a second time.
+Every process that runs sagas calls `purge_sagas` periodically, and several may do so concurrently.
+The digest of a saga's arguments and its final state stay with its id, so that starting it again
+returns the outcome instead of running it twice.
 """
 
 from __future__ import annotations
@@ -21,44 +20,45 @@ from syncpoint.saga import codec, envelopes
 from syncpoint.saga.model import Cause, Done, State
 
 
-def keep(found: SagaRun, last: bytes) -> bytes | None:
-    """See `coordinator.log.journal.Keep`. An id that was drawn is nobody's, and goes."""
-    start = found.start
+def keep(run: SagaRun, last: bytes) -> bytes | None:
+    """Return the data to retain with a purged saga's id; None to drop a generated id."""
+    start = run.start
     if start.saga == start.run:
         return None
     try:
-        outline = envelopes.outline_entry(last, start.run, found.entries - 1)
+        outline = envelopes.outline_entry(last, start.run, run.entries - 1)
         return envelopes.forget_start(start, "" if outline.ended_ms is None else str(outline.state))
     except ValueError:
         return b""
 
 
 def body_of(start: SagaStart) -> codec.Body:
-    """What a start record tells, also that of a forgotten saga; raises `ValueError`."""
+    """Decode a start record, even that of a purged saga. Raises `ValueError` if it is damaged."""
     return envelopes.outline_start(start) if start.body else codec.Body(b"", "")
 
 
-def end_of(found: SagaRun) -> Done:
-    """How a forgotten saga ended, without its result.
+def end_of(run: SagaRun) -> Done:
+    """Return the final event of a purged saga, without its result.
 
-    Raises `TransactionError` where an older program has forgotten it.
+    Raises:
+        TransactionError: An older release purged the saga without retaining its state.
     """
-    state = body_of(found.start).state
+    state = body_of(run.start).state
     if not state:
         raise TransactionError(
-            f"saga {found.start.saga} has ended and is forgotten, also how it ended. It does not "
-            "run again under this id: look at its effects, and give a new saga a new id"
+            f"saga {run.start.saga} has ended and was purged, including its outcome. It does "
+            "not run again under this id: check its effects, and give a new saga a new id"
         )
-    reason = None if state == State.COMPLETED else Cause("its reason is forgotten", "")
+    reason = None if state == State.COMPLETED else Cause("the cause has been purged", "")
     return Done(State(state), cause=reason)
 
 
 AT_ONCE = 100
-"""How many sagas, or rows, are deleted in one step, since others wait for the log meanwhile."""
+"""Sagas or rows per delete. It is small because other writers wait for the log meanwhile."""
 
 
 class Forgotten(msgspec.Struct, frozen=True):
-    """How many sagas there were to forget, and why some databases keep rows of theirs for now."""
+    """The number of purged sagas, and the error of each participant whose barrier rows remain."""
 
     sagas: int
     left: dict[str, str]
@@ -67,11 +67,11 @@ class Forgotten(msgspec.Struct, frozen=True):
 async def forget_sagas(
     coordinator: Coordinator, journal: Journal, keep: Keep | None = None
 ) -> Forgotten:
-    """Forget what has ended longer than `saga_retention` ago. Raises `LogUnavailable`.
+    """Purge the sagas that ended more than `saga_retention` ago. Raises `LogUnavailable`.
 
-    `journal` is the coordinator's log, and `keep` says what to keep with the ids of sagas, for
-    `saga_id_retention`. Rows go once every run of their age is forgotten, so that a
-    long saga holds up those of later ones: they cost space, and nothing else.
+    `journal` is the coordinator's log. `keep` returns the data to retain with a saga's id for
+    `saga_id_retention`. Barrier rows are deleted once every run of their age has been purged, so a
+    long saga delays the deletion of later sagas' rows. That only costs space.
     """
     engine = coordinator.engine()
     await engine.refresh_clock()
@@ -85,17 +85,17 @@ async def forget_sagas(
     ids_before_ms = now_ms - int(engine.settings.saga_id_retention * 1000)
     while await journal.forget_ids(AT_ONCE, ended_before_ms=ids_before_ms):
         pass
-    # A new saga draws a later run than this, unless its clock is wrong by the whole retention.
+    # A new saga's run id is later than this, unless its clock is off by the whole retention.
     newest = RunId(id_floor(before_ms))
     before = min(await journal.oldest_run() or newest, newest)
-    left = {}
+    errors = {}
     for participant in engine.participants.values():
         if isinstance(participant, HasBarriers):
             try:
                 await _forget_rows(participant.barriers, before)
             except TransactionError as error:
-                left[participant.name] = str(error)
-    return Forgotten(sagas, left)
+                errors[participant.name] = str(error)
+    return Forgotten(sagas, errors)
 
 
 async def _forget_rows(barriers: Barriers, before: RunId) -> None:

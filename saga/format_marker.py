@@ -21,8 +21,8 @@ from syncpoint.saga.protocol import Saga
 class MarkerWriter:
     """Writes the `FormatMarker` of one saga. Create it on the coordinator's event loop."""
 
-    def __init__(self, core: Saga, post: Callable[[MarkerNeeded], None], timeout: float) -> None:
-        self._core = core
+    def __init__(self, machine: Saga, post: Callable[[MarkerNeeded], None], timeout: float) -> None:
+        self._core = machine
         self._post = post
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()

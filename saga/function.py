@@ -1,4 +1,4 @@
-"""Saga functions, as `@sagas.saga` makes them: called they run a saga, and wait for its end."""
+"""The wrapper that `@sagas.saga` returns. Calling it runs a saga and waits for the result."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from syncpoint.saga.signature import RecordedFunction
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 R = TypeVar("R", covariant=True)
-"""What a call returns: the result, or from a coroutine function a coroutine with it."""
+"""The return type of a call: the result, or a coroutine of it for an async function."""
 H = TypeVar("H", covariant=True)
-"""What `start` returns: a handle, or from a coroutine function a coroutine with it."""
+"""The return type of `start`: a handle, or a coroutine of it for an async function."""
 U = TypeVar("U")
 
 
 class SagaRunner(Protocol):
-    """What runs sagas."""
+    """The part of `Sagas` that a saga function needs to start sagas."""
 
     async def start(
         self,
@@ -37,29 +37,29 @@ class SagaRunner(Protocol):
         *,
         detached: bool = False,
     ) -> Handle[Any]:
-        """Start a saga, or find the one that has this id; None draws one."""
+        """Start a saga, or find the existing one with this id. None generates an id."""
 
     def wait(self, coroutine: Coroutine[Any, Any, U]) -> U:
-        """Run it where sagas run, for a calling thread that has no event loop."""
+        """Run a coroutine on the coordinator's event loop, from a thread without one."""
 
     def blocking(self, handle: Handle[Any]) -> Any:
-        """The handle for such a thread."""
+        """Wrap a handle for use in a thread without an event loop."""
 
 
 class Named(Generic[P, R, H]):
-    """A saga function under an id: whoever starts it again gets the saga that is there."""
+    """A saga function bound to a saga id. Starting it again returns the existing saga."""
 
     def __init__(
         self,
         saga: SagaFunction[P, R, H],
         saga_id: str | None,
-        home: SagaRunner,
+        runner: SagaRunner,
         *,
         detached: bool = False,
     ) -> None:
         self._saga = saga
         self._id = saga_id
-        self._home = home
+        self._home = runner
         self._detached = detached
 
     def detached(self) -> Named[P, R, H]:
@@ -68,11 +68,11 @@ class Named(Generic[P, R, H]):
 
     def with_id(self, saga_id: str) -> Named[P, R, H]:
         """Return the same call under this id; see `SagaFunction.with_id`."""
-        named = self._saga.with_id(saga_id)
-        return named.detached() if self._detached else named
+        invocation = self._saga.with_id(saga_id)
+        return invocation.detached() if self._detached else invocation
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the saga and wait for its end; see `Handle.result` for what is raised."""
+        """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
         start = self._bound(args, kwargs)
 
         async def result() -> Any:
@@ -86,9 +86,13 @@ class Named(Generic[P, R, H]):
         return result() if self._saga.is_coroutine else self._home.wait(result())  # type: ignore
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
-        """Start the saga and return its handle at once.
+        """Start the saga without waiting for it to end.
 
-        Raises `TransactionError` if there is one of this id with other arguments.
+        Returns:
+            The saga's handle.
+
+        Raises:
+            TransactionError: A saga with this id exists with different arguments.
         """
         start = self._bound(args, kwargs)
         if self._saga.is_coroutine:
@@ -97,7 +101,7 @@ class Named(Generic[P, R, H]):
         return handle
 
     def _bound(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
-        """What starts it, with arguments that can be recorded."""
+        """Encode the arguments and return a function that starts the saga."""
         if isinstance(asyncio_compat.running_loop(), Run):
             raise ConfigurationError(
                 f"{self._saga.shown} was called by another saga function: start it in a step, with "
@@ -109,20 +113,20 @@ class Named(Generic[P, R, H]):
 
 
 class SagaFunction(RecordedFunction, Generic[P, R, H]):
-    """A saga function. Its steps run where the engine runs, and itself on a loop without I/O."""
+    """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
 
     KIND = "saga"
 
     def __init__(
         self,
         function: Any,
-        objects: Objects,
-        home: SagaRunner,
+        instances: Objects,
+        runner: SagaRunner,
         name: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Raises `ConfigurationError` naming the function, the parameter and the fix."""
-        super().__init__(function, objects, name)
+        """Raise `ConfigurationError` if the function or the timeout is invalid."""
+        super().__init__(function, instances, name)
         if timeout is not None and not is_duration(timeout, SAGA_SECONDS_MAX):
             raise ConfigurationError(
                 f"{self.shown}: timeout is {timeout!r}: give seconds above 0 and up to "
@@ -130,21 +134,38 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
             )
         self.timeout = timeout
         refuse_what_cannot_be_repeated(self.function, self.shown)
-        self._home = home
+        self._home = runner
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """As `Named`, under an id that nobody else has."""
+        """Run the saga under a generated id and wait for its result."""
         return Named(self, None, self._home)(*args, **kwargs)
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
-        """Start the saga under a new id, and return its handle without waiting for its end."""
+        """Start the saga under a generated id, without waiting for it to end.
+
+        Args:
+            *args: The saga function's positional arguments.
+            **kwargs: The saga function's keyword arguments.
+
+        Returns:
+            The saga's handle.
+        """
         return Named(self, None, self._home).start(*args, **kwargs)
 
     def with_id(self, saga_id: str) -> Named[P, R, H]:
-        """The same function for the saga of this id, which runs once: call it, or `start()` it.
+        """Bind the saga function to an id, under which the saga runs only once.
 
-        A repeat with the same arguments gets the saga that is there. The id stays used until
-        `saga_id_retention` after the saga's end, a year by default.
+        Repeating the call with the same arguments returns the existing saga. The id stays reserved
+        for `saga_id_retention` after the saga ends, a year by default.
+
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            The bound function, to call or to `start()`.
+
+        Raises:
+            ConfigurationError: `saga_id` is None.
         """
         if saga_id is None:
             raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")

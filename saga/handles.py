@@ -1,4 +1,4 @@
-"""What the caller of a saga holds while it runs, here or elsewhere."""
+"""Handles through which a caller observes and cancels a saga, in whichever process it runs."""
 
 from __future__ import annotations
 
@@ -10,55 +10,104 @@ T = TypeVar("T", covariant=True)
 
 
 class Handle(Protocol[T]):
-    """A saga, by its id."""
+    """A reference to a saga, for awaiting its result, reading its state or cancelling it."""
 
     @property
     def id(self) -> str:
-        """The id of the saga, as its caller gave it."""
+        """The saga's id, as its caller specified it."""
 
     async def result(self) -> T:
-        """Wait for the end of the saga, and return what the saga function returned.
+        """Wait for the saga to end. Cancelling this call does not affect the saga.
 
-        Raises `SagaCompensated` when everything was undone, and `CompensationFailed` when a step
-        could not be undone. Raises `TransactionError` when the saga cannot go on in this process,
-        mostly because it is parked until a person comes; then its result can be asked for again.
-        Cancelling this call changes nothing for the saga.
+        Returns:
+            The return value of the saga function.
+
+        Raises:
+            SagaCompensated: The saga failed and all its steps were undone.
+            CompensationFailed: A step could not be undone.
+            TransactionError: The saga cannot continue in this process, usually because it is parked
+                and needs an operator. The result can be requested again later.
         """
 
     async def status(self) -> State:
-        """Read the state of the saga from the log."""
+        """Read the saga's state from the log.
+
+        Returns:
+            The current state.
+        """
 
     async def doing(self) -> list[str]:
-        """The steps that run, or what the saga waits for and until when; in words, for people."""
+        """Describe the saga's current activity.
+
+        Returns:
+            Human-readable descriptions of the running steps, or of what the saga waits for and
+            until when.
+        """
 
     async def progress(self) -> Any:
-        """What the saga function has published last by `sagas.progress`; None if nothing."""
+        """Read the saga's progress.
+
+        Returns:
+            The last value that the saga function passed to `sagas.progress`, or None.
+        """
 
     async def cancel(self, reason: str) -> None:
-        """Ask the saga to go back, which works until its pivot begins. People see `reason`.
+        """Request compensation of the saga, which is possible until its pivot starts.
 
-        Raises `TransactionError` when it is too late.
+        Args:
+            reason: The reason, which is recorded and shown to operators.
+
+        Raises:
+            TransactionError: The saga has completed or has started its pivot.
         """
 
 
 class BlockingHandle(Protocol[T]):
-    """The same for ordinary functions."""
+    """The synchronous version of `Handle`."""
 
     @property
     def id(self) -> str:
-        """The caller's id of the saga."""
+        """The saga's id, as its caller specified it."""
 
     def result(self) -> T:
-        """As `Handle.result`."""
+        """Block until the saga ends.
+
+        Returns:
+            The return value of the saga function.
+
+        Raises:
+            SagaCompensated: The saga failed and all its steps were undone.
+            CompensationFailed: A step could not be undone.
+            TransactionError: The saga cannot continue in this process; see `Handle.result`.
+        """
 
     def status(self) -> State:
-        """As `Handle.status`."""
+        """Read the saga's state from the log.
+
+        Returns:
+            The current state.
+        """
 
     def doing(self) -> list[str]:
-        """As `Handle.doing`."""
+        """Describe the saga's current activity.
+
+        Returns:
+            Human-readable descriptions of the running steps, or of what the saga waits for.
+        """
 
     def progress(self) -> Any:
-        """As `Handle.progress`."""
+        """Read the saga's progress.
+
+        Returns:
+            The last value that the saga function passed to `sagas.progress`, or None.
+        """
 
     def cancel(self, reason: str) -> None:
-        """As `Handle.cancel`."""
+        """Request compensation of the saga, which is possible until its pivot starts.
+
+        Args:
+            reason: The reason, which is recorded and shown to operators.
+
+        Raises:
+            TransactionError: The saga has completed or has started its pivot.
+        """

@@ -1,7 +1,8 @@
-"""What a person may ask of a saga as it stands, and the event of the journal that says so.
+"""Validate operator actions and external events against the state of a saga.
 
-Each function takes the course that the whole journal tells. Whoever appends the event does it as
-the next entry, so that nothing has happened in between; if another entry stands there, ask again.
+Each function takes the state of the whole journal and returns the event to append. The caller must
+append it as the very next entry, and validate again if another entry got there first. The names
+`cancel`, `compensate`, `resume` and `skip` appear in the HTTP API.
 """
 
 from __future__ import annotations
@@ -23,14 +24,19 @@ from syncpoint.saga.model import (
 )
 
 UNHEARD_MAX = 1000
-"""So many events may wait until the saga function asks for them."""
+"""Limit on the events that a saga has been sent and has not yet received."""
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """`event` is None when there is nothing to append; `told` says why, or what follows.
+    """The result of validating an operator action or an external event.
 
-    `contradicts` says that what was asked cannot be had any more, or not in this way; `is_over`
-    that the saga has come too far for it, `is_another` that its key was used for something else.
+    Attributes:
+        message: The effect of the request, or why it has none. It follows the saga's id in a
+            sentence.
+        event: The event to append, if any.
+        is_rejected: The request cannot be fulfilled, or not in this way.
+        is_too_late: The saga has progressed too far for the request.
+        is_key_conflict: The event's key was already used with a different value.
     """
 
     told: str
@@ -40,107 +46,108 @@ class Judgement(msgspec.Struct, frozen=True):
     is_another: bool = False
 
 
-def cancel(course: Course, by: str, reason: str) -> Judgement:
-    """Ask a saga that runs to go back, which counts until its pivot begins."""
-    if judged := _no_way_back(course):
-        return judged
-    if course.parked:
+def cancel(state: Course, by: str, reason: str) -> Judgement:
+    """Request compensation of a running saga, which is possible until its pivot starts."""
+    if result := _no_way_back(state):
+        return result
+    if state.parked:
         return Judgement(
-            f"is parked ({course.parked}), so no process would act on it: use `compensate`",
+            f"is parked ({state.parked}), so no process would act on it: use `compensate`",
             contradicts=True,
         )
-    return Judgement("is asked to go back", CancelRequested(by, reason))
+    return Judgement("has been asked to cancel", CancelRequested(by, reason))
 
 
-def compensate(course: Course, by: str, reason: str) -> Judgement:
-    """Have a parked saga go back by its journal alone: its function is never run again."""
-    if judged := _no_way_back(course):
-        return judged
-    if not course.parked:
-        return Judgement("is not parked: `cancel` asks it to go back", contradicts=True)
-    return Judgement("goes back", Compensating(Cause("Cancelled", f"{by}: {reason}")))
+def compensate(state: Course, by: str, reason: str) -> Judgement:
+    """Compensate a parked saga from its journal alone, without running its function again."""
+    if result := _no_way_back(state):
+        return result
+    if not state.parked:
+        return Judgement("is not parked: use `cancel` instead", contradicts=True)
+    return Judgement("will be compensated", Compensating(Cause("Cancelled", f"{by}: {reason}")))
 
 
-def resume(course: Course, by: str, reason: str) -> Judgement:
-    """Let go on what is parked: the saga function, or compensations that failed too often."""
-    if course.done is not None:
-        return _ended(course, wants_back=False)
-    steps = course.steps.values()
-    if not course.parked and not any(step.is_parked and not step.undone for step in steps):
+def resume(state: Course, by: str, reason: str) -> Judgement:
+    """Resume a parked saga function, or compensations that failed too often."""
+    if state.done is not None:
+        return _ended(state, wants_back=False)
+    steps = state.steps.values()
+    if not state.parked and not any(step.is_parked and not step.undone for step in steps):
         return Judgement("is not parked: there is nothing to resume")
-    return Judgement("goes on", Resumed(by, reason))
+    return Judgement("has been resumed", Resumed(by, reason))
 
 
-def skip(course: Course, step: str, by: str, reason: str) -> Judgement:
-    """Wait no more for the compensation of a step, by its id or its name if that is enough."""
-    if course.done is not None:
-        return _ended(course, wants_back=False)
-    open_ones = [
-        each
-        for each in course.steps.values()
-        if not each.undone and (course.cause is not None or each.undo is not None)
+def skip(state: Course, step: str, by: str, reason: str) -> Judgement:
+    """Stop waiting for the compensation of a step, given by id or by unambiguous name."""
+    if state.done is not None:
+        return _ended(state, wants_back=False)
+    pending = [
+        candidate
+        for candidate in state.steps.values()
+        if not candidate.undone and (state.cause is not None or candidate.undo is not None)
     ]
-    found = [each for each in open_ones if step in (each.id, each.started.name)]
-    if len(found) == 1:
-        told = f"does not wait for the compensation of {found[0].id} any more"
-        return Judgement(told, Skipped(found[0].id, by, reason))
-    ids = ", ".join(each.id for each in found or open_ones)
-    if found:
+    matches = [candidate for candidate in pending if step in (candidate.id, candidate.started.name)]
+    if len(matches) == 1:
+        message = f"no longer waits for the compensation of {matches[0].id}"
+        return Judgement(message, Skipped(matches[0].id, by, reason))
+    ids = ", ".join(candidate.id for candidate in matches or pending)
+    if matches:
         return Judgement(f"has several steps {step}: name one of {ids}", contradicts=True)
     return Judgement(
-        f"has no step {step} to compensate" + (f", but {ids}" if ids else ": nothing goes back"),
+        f"has no step {step} to compensate"
+        + (f", but {ids}" if ids else ": nothing is being compensated"),
         contradicts=True,
     )
 
 
-def send(course: Course, sent: Sent) -> Judgement:
-    """Give the saga function an event: once for each name and key.
+def send(state: Course, sent: Sent) -> Judgement:
+    """Send an external event to the saga function, once per name and key.
 
-    An event that was set aside does not use up its key: its correction gets a derived one.
+    A rejected event does not use up its key: a corrected one is stored under a derived key.
     """
-    name, standing = sent.name, course.sent.get(sent.id)
-    if standing is not None:
-        before, now = (to_plain(event.value, reveal_secrets=True) for event in (standing, sent))
+    name, existing = sent.name, state.sent.get(sent.id)
+    if existing is not None:
+        before, now = (to_plain(event.value, reveal_secrets=True) for event in (existing, sent))
         if before == now:
-            return Judgement(f"has got this event {name} already")
-        if sent.id in course.set_aside:
-            return send(course, msgspec.structs.replace(sent, key=f"{sent.key} (corrected)"))
-        told = (
-            f"has got an event {name} with the key {sent.key!r} and another value: each event "
-            "needs a key of its own"
+            return Judgement(f"has already received this event {name}")
+        if sent.id in state.set_aside:
+            return send(state, msgspec.structs.replace(sent, key=f"{sent.key} (corrected)"))
+        message = (
+            f"has already received an event {name} with the key {sent.key!r} and a different "
+            "value: each event needs its own key"
         )
-        return Judgement(told, contradicts=True, is_another=True)
-    if course.done is not None or course.cause is not None:
-        told = "is going back" if course.done is None else f"has ended, {course.state}"
-        return Judgement(f"{told}: it takes no events any more", contradicts=True, is_over=True)
-    if course.resting is not None and name in course.resting.events:
-        why = explain_misfit(course.shapes.get(name, b""), sent.value)
-        if why:
-            return _refused(f"waits for an event {name} with another value: {why}")
-    if len(course.unheard) >= UNHEARD_MAX:
-        return _refused(f"has {UNHEARD_MAX} events that it has not asked for, and takes no more")
-    later = " when it goes on, since it is parked" if course.parked else ""
-    return Judgement(f"gets the event {name}{later}", sent)
+        return Judgement(message, contradicts=True, is_another=True)
+    if state.done is not None or state.cause is not None:
+        message = "is compensating" if state.done is None else f"has ended, {state.state}"
+        return Judgement(f"{message}: it no longer accepts events", contradicts=True, is_over=True)
+    if state.resting is not None and name in state.resting.events:
+        mismatch = explain_misfit(state.shapes.get(name, b""), sent.value)
+        if mismatch:
+            return _refused(f"expects a different value for event {name}: {mismatch}")
+    if len(state.unheard) >= UNHEARD_MAX:
+        return _refused(f"has {UNHEARD_MAX} undelivered events and accepts no more")
+    later = " when it is resumed, since it is parked" if state.parked else ""
+    return Judgement(f"will receive the event {name}{later}", sent)
 
 
-def _refused(told: str) -> Judgement:
-    return Judgement(told, contradicts=True)
+def _refused(message: str) -> Judgement:
+    return Judgement(message, contradicts=True)
 
 
-def _no_way_back(course: Course) -> Judgement | None:
-    if course.done is not None:
-        return _ended(course, wants_back=True)
-    if course.cause is not None:
-        return Judgement("is going back already")
-    if course.pivot is not None:
-        name = course.pivot.started.name
+def _no_way_back(state: Course) -> Judgement | None:
+    if state.done is not None:
+        return _ended(state, wants_back=True)
+    if state.cause is not None:
+        return Judgement("is already compensating")
+    if state.pivot is not None:
+        name = state.pivot.started.name
         return Judgement(
-            f"has begun its pivot, {name}: nothing is undone after it, so it can only be finished",
+            f"has started its pivot, {name}: nothing is undone after that, so it can only complete",
             contradicts=True,
         )
     return None
 
 
-def _ended(course: Course, *, wants_back: bool) -> Judgement:
-    contradicts = wants_back and course.state is State.COMPLETED
-    return Judgement(f"has ended: {course.state}", contradicts=contradicts)
+def _ended(state: Course, *, wants_back: bool) -> Judgement:
+    contradicts = wants_back and state.state is State.COMPLETED
+    return Judgement(f"has ended: {state.state}", contradicts=contradicts)

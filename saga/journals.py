@@ -1,4 +1,4 @@
-"""Reading a saga's journal, and writing to it what a person asks for."""
+"""Look up sagas, read their journals and append operator actions to them."""
 
 from __future__ import annotations
 
@@ -21,60 +21,67 @@ ENTRIES_A_READ = 500
 
 
 async def find_run(journal: Journal, saga: str) -> SagaRun | None:
-    """The run of this id, also a forgotten one."""
-    found, forgotten = await asyncio.gather(journal.find_saga(saga), journal.forgotten_saga(saga))
-    return found or forgotten
+    """Return the run with this saga id, even if it has been purged."""
+    run, purged = await asyncio.gather(journal.find_saga(saga), journal.forgotten_saga(saga))
+    return run or purged
 
 
 async def find_own(journal: Journal, saga: str, service: str) -> SagaRun:
-    """The run that a process means that names a saga by its id; also a forgotten one.
+    """Return the run, possibly purged, that a saga id refers to for the calling service.
 
-    Ids are a service's own: `service` is the name of the caller's, if it has one. Those of another
-    service are told as ID@SERVICE. Raises `NoSuchSaga`.
+    Ids are scoped by service. `service` is the caller's name, or empty. Another service's saga is
+    addressed as ID@SERVICE.
+
+    Raises:
+        NoSuchSaga: There is no such saga, or it belongs to another service.
     """
     if service and (own := await find_run(journal, f"{saga}@{service}")):
         return own
-    plain, _, named = saga.rpartition("@")
-    found, others = await find_run(journal, saga), ""
-    if found is not None:
-        others = _name_of(found)
-        if not service or others in ("", service, named):
-            return found
-    elif plain and (found := await find_run(journal, plain)) and _name_of(found) == named:
-        return found
-    if others:
-        why = f"{saga} is one of service {others}, and this is {service}: name it {saga}@{others}"
-        raise NoSuchSaga(saga, why)
+    plain_id, _, suffix = saga.rpartition("@")
+    run, owner = await find_run(journal, saga), ""
+    if run is not None:
+        owner = _name_of(run)
+        if not service or owner in ("", service, suffix):
+            return run
+    elif plain_id and (run := await find_run(journal, plain_id)) and _name_of(run) == suffix:
+        return run
+    if owner:
+        message = (
+            f"{saga} belongs to service {owner}, and this is {service}: use the id {saga}@{owner}"
+        )
+        raise NoSuchSaga(saga, message)
     raise NoSuchSaga(saga)
 
 
-def _name_of(found: SagaRun) -> str:
-    service = service_of(found)
+def _name_of(run: SagaRun) -> str:
+    service = service_of(run)
     return "" if service is None else service.name
 
 
-def service_of(found: SagaRun) -> Service | None:
-    """The service that a saga belongs to; None if that was not recorded, or cannot be read."""
-    if not found.start.body:
+def service_of(run: SagaRun) -> Service | None:
+    """Return the service that owns a saga, or None if that is unrecorded or unreadable."""
+    if not run.start.body:
         return None
     try:
-        return envelopes.outline_start(found.start).service
+        return envelopes.outline_start(run.start).service
     except ValueError:
         return None
 
 
 async def read_entries(journal: Journal, run: RunId, first: int = 0) -> list[Entry]:
-    """All entries from number `first` on.
+    """Read all entries from number `first` on.
 
-    Raises `LogUnavailable`, and `ValueError` for an entry that cannot be read here.
+    Raises:
+        LogUnavailable: The log did not respond.
+        ValueError: An entry is damaged or too new.
     """
-    found: list[Entry] = []
+    entries: list[Entry] = []
     while True:
-        part = await journal.entries(run, first + len(found), ENTRIES_A_READ)
-        for each in part:
-            found.append(codec.decode(each, run=run, number=first + len(found)))
-        if len(part) < ENTRIES_A_READ:
-            return found
+        page = await journal.entries(run, first + len(entries), ENTRIES_A_READ)
+        for data in page:
+            entries.append(codec.decode(data, run=run, number=first + len(entries)))
+        if len(page) < ENTRIES_A_READ:
+            return entries
 
 
 async def read_outline(journal: Journal, run: RunId) -> envelopes.Outline:
@@ -85,8 +92,8 @@ async def read_outline(journal: Journal, run: RunId) -> envelopes.Outline:
         ValueError: An entry is damaged.
     """
     outlines: list[envelopes.Outline] = []
-    while part := await journal.entries(run, len(outlines), ENTRIES_A_READ):
-        for data in part:
+    while page := await journal.entries(run, len(outlines), ENTRIES_A_READ):
+        for data in page:
             outlines.append(envelopes.outline_entry(data, run, len(outlines)))
     return envelopes.merge_outlines(outlines)
 
@@ -94,24 +101,26 @@ async def read_outline(journal: Journal, run: RunId) -> envelopes.Outline:
 async def intervene(
     journal: Journal,
     saga: str,
-    judge: Callable[[Course], Judgement],
+    validate: Callable[[Course], Judgement],
     clock: Callable[[], int] = now_ms,
 ) -> Judgement | None:
-    """Append what a person asks for, if it may be asked now; None if there is no such saga.
+    """Validate an intervention and append its event. Return None if the saga does not exist.
 
-    `judge` is asked again if something happens meanwhile. After `LogUnavailable` the event may
-    stand or not: look, and ask again.
+    `validate` is called again if another entry is appended concurrently.
+
+    Raises:
+        LogUnavailable: The event may or may not be recorded. Check the saga and retry.
     """
     while run := await journal.find_saga(saga):
         if is_encoded(run.start.body):  # an event must not be appended in plain text
             raise PayloadCodecError(f"saga {saga} {NOT_DECODED}")
         entries = await read_entries(journal, run.start.run)
-        judged = judge(Course.read(entries))
-        if judged.event is None:
-            return judged
+        result = validate(Course.read(entries))
+        if result.event is None:
+            return result
         number = len(entries)
-        entry = Entry(Token(secrets.token_hex(8)), clock(), (judged.event,))
+        entry = Entry(Token(secrets.token_hex(8)), clock(), (result.event,))
         data = codec.encode(entry, run=run.start.run, number=number)
         if await journal.append(run.start.run, number, data) == data:
-            return judged
+            return result
     return None

@@ -1,7 +1,7 @@
-"""Locks that belong to a saga: from the step that takes them to the saga's end, through crashes.
+"""Locks that a saga holds from the step that acquires them until its end, across crashes.
 
-The holder is the run. Whether it goes on is asked of its journal, so nothing has to be given back
-in time, and whoever goes on with the saga has its locks.
+The holder is the run, and its journal shows whether it is still active. The locks therefore need no
+renewal or timely release, and pass to any process that takes the saga over.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from syncpoint.saga.working import coordinator_here
 
 
 class SagaLock(msgspec.Struct, frozen=True):
-    """What `await sagas.lock(...)` returns: hand it to the steps that work under the lock.
+    """The result of `await sagas.lock(...)`. Pass it to the steps that work under the lock.
 
-    There it is used as any other, in `connection(lock=lock)` for instance.
+    There it is used like any other lock, for example in `connection(lock=lock)`.
     """
 
     held: tuple[HeldLock, ...]
@@ -31,37 +31,45 @@ class SagaLock(msgspec.Struct, frozen=True):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """What it locks."""
-        return tuple(each.name for each in self.held)
+        """The locked names."""
+        return tuple(lock.name for lock in self.held)
 
     @property
     def tokens(self) -> Mapping[str, int]:
-        """The token of each name, which is greater than that of every former holder."""
-        return {each.name: each.token for each in self.held}
+        """The fencing token of each name, which is greater than that of every previous holder."""
+        return {lock.name: lock.token for lock in self.held}
 
     @property
     def coordinator(self) -> Any:
-        """That of the running step."""
+        """The coordinator of the running step."""
         return coordinator_here()
 
     def lose(self, name: str, reason: str) -> LockLost:
-        """What to raise where it is found to be another's."""
+        """Create the error for a lock that turned out to have another holder.
+
+        Args:
+            name: The name of the lost lock.
+            reason: How the loss was detected.
+
+        Returns:
+            The exception to raise.
+        """
         return LockLost(name, reason)
 
 
 async def take(engine: Engine, run: RunId, names: Sequence[str], wait: float) -> SagaLock:
-    """Take locks for a run, or find that it has them. Raises `LockNotTaken`."""
-    until, held, new = engine.loop.time() + wait, [], []
+    """Acquire locks for a run, which may already hold them. Raises `LockTimeout`."""
+    deadline, held, new = engine.loop.time() + wait, [], []
     try:
         for name in rules.check_names(names):
-            wanted = taking.Taking(engine, name, rules.holder_of(run), LASTING_MS)
-            found = await wanted.take(until)
-            held.append(HeldLock(name, found.transaction))
-            if wanted.is_new:
-                new.append((name, found))
+            acquisition = taking.Taking(engine, name, rules.holder_of(run), LASTING_MS)
+            holder = await acquisition.take(deadline)
+            held.append(HeldLock(name, holder.transaction))
+            if acquisition.is_new:
+                new.append((name, holder))
     except BaseException:
-        for name, found in new:
-            taking.in_background(taking.release(engine, name, found))
+        for name, holder in new:
+            taking.in_background(taking.release(engine, name, holder))
         raise
     return SagaLock(tuple(held))
 

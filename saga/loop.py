@@ -1,12 +1,11 @@
-"""An event loop without I/O, on which a saga function runs, live and at replay.
+"""A deterministic event loop without I/O, on which saga functions run live and in replay.
 
-It runs what is ready until every task waits, and then stops: whoever drives it delivers one answer
-and lets it run again. Nothing on it depends on anything but those answers, so the same answers in
-the same order give the same run, in whichever process: its clock stands still between answers, its
-timers are durable sleeps that are asked for like steps, and its tasks are ordered in sets as they
-were begun. Whatever would reach outside says that it belongs in a step.
+It runs ready callbacks until every task waits. Its driver then delivers one response and runs it
+again. The same responses in the same order give the same execution in any process: the clock stands
+still between responses, timers are durable and are requested like steps, and tasks hash by creation
+order. Loop methods that would do I/O raise an error.
 
-Temporal's workflow loop is the model.
+The design follows Temporal's workflow event loop.
 """
 
 from __future__ import annotations
@@ -32,29 +31,29 @@ _Ts = TypeVarTuple("_Ts")
 _Body: TypeAlias = Generator[Any, None, _T] | Coroutine[Any, Any, _T]
 
 CALLBACKS_MAX = 1_000_000
-"""So many in one turn, seconds of computing, and the function is taken to wait for nothing."""
+"""After this many callbacks in one activation, seconds of CPU time, it counts as a busy loop."""
 SLEEP_SECONDS_MAX = 1e10
-"""Three centuries: for ever, as `math.inf` is, in milliseconds that can be counted."""
+"""Three centuries. It replaces `math.inf`, which cannot be converted to milliseconds."""
 TASKS_LOOKED_THROUGH = 64
 ROUNDS_MAX = 64
-"""How often a function that is dropped may begin something else in its `finally` blocks."""
+"""How often a dropped function may start more work in its `finally` blocks."""
 
 
 class Loop(asyncio_compat.TimerAwareLoop):
-    """`name` is that of the saga function, `seed` the same at every replay of one run."""
+    """The event loop of the saga function `name`. `seed` is the same at every replay of a run."""
 
     def __init__(self, name: str, seed: int) -> None:
         self.saga_function = name
-        """Its name; coordinators look for this, and begin no transaction here."""
+        """The function's name. Coordinators look this attribute up, to reject transactions here."""
         self.asked: list[Asked] = []
-        """What was asked for since somebody last took the list."""
+        """The commands issued since the driver last took the list."""
         self.clock_ms = 0
-        """When the last answer was given, in milliseconds since the epoch."""
+        """The time of the last response, in milliseconds since the epoch."""
         self.is_held = False
-        """Nothing runs before this is taken back, whatever is ready."""
+        """While set, no ready callback runs."""
         self.is_dropped = False
         self.reached_out = ""
-        """What it has tried to do outside of its steps first; see `saga.reaching`."""
+        """Describes the first I/O attempted outside a step; set by `io_detection`."""
         self._ready: deque[asyncio.Handle] = deque()
         self._sleeping: dict[StepId, _Sleep] = {}
         self._sleeps = 0
@@ -68,24 +67,25 @@ class Loop(asyncio_compat.TimerAwareLoop):
     def __repr__(self) -> str:
         return f"<Loop of {self.saga_function}>"
 
-    # For who drives it.
+    # Used by the driver.
 
     def run_until_all_wait(self) -> None:
-        """Run what is ready, and what becomes ready by that.
+        """Run callbacks until none is ready. Another event loop in this thread is suspended
+        meanwhile.
 
-        It may be called on another event loop, which stands still meanwhile. Raises
-        `ConfigurationError` when the tasks never come to wait.
+        Raises:
+            ConfigurationError: The tasks never block.
         """
         outer, hooks = _stand_still_for(self), sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(None, None)  # the outer loop must not end this function's generators
-        ready, left = self._ready, CALLBACKS_MAX
+        ready, remaining = self._ready, CALLBACKS_MAX
         try:
             while ready and not self.is_held:
                 handle = ready.popleft()
                 if not handle.cancelled():
                     asyncio_compat.run_handle(handle)
-                left -= 1
-                if not left:
+                remaining -= 1
+                if not remaining:
                     raise ConfigurationError(
                         f"{self.saga_function} keeps its event loop busy and waits for no step: "
                         "await the event that it looks for, for instance with an asyncio.Event"
@@ -95,7 +95,7 @@ class Loop(asyncio_compat.TimerAwareLoop):
             _go_on(outer)
 
     def go_on_first(self) -> None:
-        """What became ready last runs before everything else."""
+        """Move the callback that became ready last to the front of the queue."""
         self._ready.rotate(1)
 
     def wake(self, sleep: StepId, *, is_early: bool = False) -> bool:
@@ -110,11 +110,11 @@ class Loop(asyncio_compat.TimerAwareLoop):
 
     @property
     def is_asleep(self) -> bool:
-        """Somebody waits for a time to come."""
+        """True if a timer is pending."""
         return bool(self._sleeping)
 
     def unheard(self) -> BaseException | None:
-        """What went wrong here and was told to nobody, as a task that is never awaited."""
+        """Return an exception that no code has retrieved, such as that of an unawaited task."""
         for task in self._tasks:
             if task.done() and asyncio_compat.has_unretrieved_exception(task):
                 return task.exception()
@@ -122,39 +122,39 @@ class Loop(asyncio_compat.TimerAwareLoop):
 
     @property
     def has_given_up(self) -> bool:
-        """A task was cancelled or has failed; it may still hold what it has not begun."""
+        """True if a task was cancelled or has failed; it may hold calls that it never awaited."""
         ended = [task for task in self._tasks if task.done()]
         return any(task.cancelled() or task.exception() for task in ended)
 
     def drop(self) -> None:
-        """End every task where it stands, without a word; nothing runs here any more.
+        """Silently close all tasks and stop the loop permanently.
 
-        The functions see `GeneratorExit`, as any coroutine that is closed: what they do then in a
-        `finally` block is done, and what they ask for is not.
+        The coroutines receive `GeneratorExit`. Their `finally` blocks run, but commands issued
+        there are discarded.
         """
         self.is_dropped = True
         outer = _stand_still_for(self)
         try:
             for _ in range(ROUNDS_MAX):
-                left = [task for task in self._tasks if not task.done()]
-                if not left:
+                remaining = [task for task in self._tasks if not task.done()]
+                if not remaining:
                     break
-                for task in left:
+                for task in remaining:
                     # In its own context, where the tokens of `ContextVar.set` are valid.
                     with suppress(RuntimeError):  # the context is entered: the task is running
                         task.own_context.run(_close, task.get_coro())
-                for task in left:
-                    task.cancel()  # there is no coroutine any more that could hear of it
+                for task in remaining:
+                    task.cancel()  # the coroutine is closed and cannot observe this
                 for _ in range(len(self._ready)):
                     asyncio_compat.run_handle(self._ready.popleft())
         finally:
             _go_on(outer)
         for task in self._tasks:
             asyncio_compat.suppress_unretrieved_exception(task)
-        for each in (self._tasks, self._ready, self._sleeping, self.asked):
-            each.clear()
+        for collection in (self._tasks, self._ready, self._sleeping, self.asked):
+            collection.clear()
 
-    # What asyncio needs of a loop.
+    # The event loop interface.
 
     def time(self) -> float:
         return self.clock_ms / 1000
@@ -217,13 +217,13 @@ class Loop(asyncio_compat.TimerAwareLoop):
     def create_task(
         self, coro: _Body[_T], *, name: str | None = None, **options: Any
     ) -> asyncio.Task[_T]:
-        begun = self._early.pop(id(coro), None)
-        if begun is not None:
-            return begun
-        together = in_the_order_given(coro, self.saga_function)
-        if not together:
+        existing = self._early.pop(id(coro), None)
+        if existing is not None:
+            return existing
+        batch = in_the_order_given(coro, self.saga_function)
+        if not batch:
             return self._begin(coro, name, options)
-        self._early = {id(each): self._begin(each, None, {}) for each in together}
+        self._early = {id(coroutine): self._begin(coroutine, None, {}) for coroutine in batch}
         return self._early.pop(id(coro))
 
     def _begin(self, coroutine: _Body[_T], name: str | None, options: dict[str, Any]) -> _Task[_T]:
@@ -241,7 +241,7 @@ class Loop(asyncio_compat.TimerAwareLoop):
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Called by asyncio for what a callback raised, and a future that nobody looked at."""
+        """Store the first exception from a callback or an unretrieved future."""
         self._broken = self._broken or context.get("exception")
 
     def get_task_factory(self) -> None:
@@ -286,10 +286,10 @@ class _Sleep(asyncio.TimerHandle):
 
 
 class _Task(asyncio.Task[_T]):
-    """A task whose place in a set is the same at every replay.
+    """A task whose position in a set is the same at every replay.
 
-    `asyncio.wait` and `TaskGroup` keep tasks in sets, and go through them in order of their hashes;
-    the usual hash is an address in memory.
+    `asyncio.wait` and `TaskGroup` iterate over sets of tasks, and the default hash is a memory
+    address.
     """
 
     def __init__(self, coroutine: Any, number: int, **options: Any) -> None:
@@ -307,10 +307,10 @@ _Outer: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | 
 
 
 def _stand_still_for(loop: Loop) -> _Outer:
-    """`loop` runs in this thread from here on; returns what ran until now, for `_go_on`.
+    """Make `loop` this thread's running loop, and return the previous state for `_restore_loop`.
 
-    Since Python 3.14 a thread has one current task, whichever loops run in it: so the outer one is
-    left, by the functions that asyncio has for whoever runs tasks (its documentation on extending).
+    Since Python 3.14 a thread has one current task across all loops, so the outer task is left with
+    the functions that asyncio documents for task implementations.
     """
     outer = asyncio_compat.running_loop()
     task = asyncio.current_task(outer) if outer is not None else None
@@ -320,29 +320,29 @@ def _stand_still_for(loop: Loop) -> _Outer:
     return outer, task
 
 
-def _go_on(before: _Outer) -> None:
-    outer, task = before
+def _go_on(previous: _Outer) -> None:
+    outer, task = previous
     asyncio_compat.set_running_loop(outer)
     if outer is not None and task is not None:
         asyncio_compat.enter_task(outer, task)
 
 
 def _close(coroutine: Any) -> None:
-    """Close it, also when it goes on waiting for something in its `finally` blocks."""
+    """Close a coroutine, even if it awaits again in its `finally` blocks."""
     for _ in range(ROUNDS_MAX):
         try:
             coroutine.close()
         except RuntimeError:  # it waits again: coroutine ignored GeneratorExit
             continue
-        except BaseException:  # what a function raises when it is dropped concerns nobody
+        except BaseException:  # exceptions from a dropped function are irrelevant
             return
         return
 
 
-def _refusing(verb: str) -> Callable[..., NoReturn]:
+def _refusing(method: str) -> Callable[..., NoReturn]:
     def refuse(self: Loop, *args: object, **options: object) -> NoReturn:
         raise ConfigurationError(
-            f"{self.saga_function} called {verb}() of its event loop: this belongs in a step. A "
+            f"{self.saga_function} called {method}() of its event loop: this belongs in a step. A "
             "saga function runs again after a crash, so it only calls steps; connections, "
             "threads, files and processes are for them"
         )

@@ -1,9 +1,8 @@
-"""Names and values of sagas: steps and their kinds, what the journal holds.
+"""The journal model: identifiers, step policies, step outcomes and journal events.
 
-A saga's journal is a list of entries, each written once; an entry holds events in the order in
-which they happened. Whoever folds the events from the first to the last knows all that is known of
-the saga: `saga.protocol` does. Everything here is an immutable value; nothing reads a clock, draws
-a random number or does I/O.
+A saga's journal is a list of write-once entries, and each entry holds events in the order in which
+they happened. Folding the events from first to last gives the complete state of the saga.
+Everything here is an immutable value, without clocks, randomness or I/O.
 """
 
 from __future__ import annotations
@@ -16,42 +15,45 @@ import msgspec
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
 
 StepId = NewType("StepId", str)
-"""Names one call of a step, or one sleep, within its run: the same at every replay.
+"""Identifies one step call or one sleep within a run. It is the same at every replay.
 
-For a step its name, the hash of its arguments and how many such calls came before it.
+For a step it consists of the name, the digest of the arguments and the number of earlier equal
+calls.
 """
 
 SentId = tuple[str, str]
-"""Names an event that was sent to a saga, within its run: by its name and its key."""
+"""Identifies an external event within a run, by name and key."""
 
 Token = NewType("Token", str)
-"""Sixteen hexadecimal digits, drawn at random by each who takes a saga over, and by each person."""
+"""Sixteen random hexadecimal digits that identify a writer: one takeover or one operator action."""
 
 
 class Operation(StrEnum):
-    """What is done under a step's name; each has a key, a row or a claim of its own."""
+    """A step's forward action or its compensation. Each has its own key, barrier row or claim."""
 
     STEP = "step"
     COMPENSATION = "compensation"
 
 
 class Manner(StrEnum):
-    """How the effect of a step, and that of its compensation, is secured against repetition."""
+    """The mechanism that protects a step and its compensation against duplicate execution."""
 
     PLAIN = "plain"
-    """It happens at least once, always under one idempotency key."""
+    """At least once, always with the same idempotency key."""
     BARRIER = "barrier"
-    """Once: a row in the step's own local transaction tells whether it happened."""
+    """Exactly once: a row in the step's local transaction records that it took effect."""
     TRANSACTIONAL = "transactional"
-    """Once: the decision of its global transaction is the fact that it happened."""
+    """Exactly once: the decision of its global transaction records that it took effect."""
 
 
 class Kind(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the saga may do with a step.
+    """The options of a step that the state machine needs, as recorded in the journal.
 
-    `attempts` is how many exceptions of the function's own end it, `compensation_attempts` those
-    that park its compensation: 0 is without limit. An outage never counts. `resource` names the
-    participant that holds the row of a barrier step.
+    Attributes:
+        attempts: The number of exceptions after which the step fails; 0 means unlimited. Outages
+            never count.
+        compensation_attempts: The same limit for the compensation, which is then parked.
+        resource: The participant that holds the row of a barrier step.
     """
 
     manner: Manner = Manner.PLAIN
@@ -65,7 +67,7 @@ class Kind(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class State(StrEnum):
-    """The state of a saga, in the words of MicroProfile LRA."""
+    """The state of a saga. The states follow those of MicroProfile LRA."""
 
     RUNNING = "RUNNING"
     COMPLETED = "COMPLETED"
@@ -74,23 +76,25 @@ class State(StrEnum):
     FAILED_TO_COMPENSATE = "FAILED_TO_COMPENSATE"
 
 
-# How a step ended, as the saga function is answered and as the journal keeps it.
+# Step outcomes, as delivered to the saga function and stored in the journal.
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, tag="result", gc=False):
+    """The encoded return value of a successful step."""
+
     value: bytes
 
 
 class DeclaredError(msgspec.Struct, frozen=True, array_like=True, tag="declared", gc=False):
-    """An exception that the step declares as a definite answer: there is nothing to compensate."""
+    """An exception listed in the step's `errors`, which guarantees that it had no effect."""
 
     value: bytes
 
 
 class StepFailure(msgspec.Struct, frozen=True, array_like=True, tag="failure", gc=False):
-    """Any other exception, by the name of its class and its text. The step is compensated by now.
+    """An undeclared exception, as class name and message. The step has already been compensated.
 
-    The class is never rebuilt from the log.
+    The exception class is never reconstructed from the log.
     """
 
     error: str
@@ -98,17 +102,17 @@ class StepFailure(msgspec.Struct, frozen=True, array_like=True, tag="failure", g
 
 
 class GivenUp(msgspec.Struct, frozen=True, array_like=True, tag="given up", gc=False):
-    """The one who waited for the step was cancelled. The step is compensated by now."""
+    """The task that awaited the step was cancelled. The step has already been compensated."""
 
 
 StepAnswer = Result | DeclaredError | StepFailure | GivenUp
 
 
 class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a saga goes back: an exception by the name of its class and its text.
+    """The exception that caused a saga to be compensated, as class name and message.
 
-    When it is a declared error, `step` is the name of a step that declares it and `value` what the
-    journal keeps of it, so that the caller gets the exception itself.
+    For a declared error, `step` names a step that declares it and `value` is the encoded exception,
+    so that the caller can receive the original exception.
     """
 
     error: str
@@ -129,19 +133,21 @@ class ContextValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: str | None
 
 
-# Events of the journal.
+# Required events: a process must understand all of them to continue a saga.
 
 
 class Owner(msgspec.Struct, frozen=True, array_like=True, tag="owner", gc=False):
-    """The entry's writer has taken the saga over: whoever finds this in his place stops."""
+    """The entry's writer has taken over the saga. A previous owner that reads this stops."""
 
     member: MemberId
 
 
 class Started(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=False):
-    """Stands before the step can have any effect. `attempt` is the transaction of its first one.
+    """Recorded before the step can have any effect.
 
-    `context` holds the context variables that the saga function had changed; see `saga.context`.
+    Attributes:
+        attempt: The transaction of the first attempt of a transactional step.
+        context: The context variables that the saga function had changed; see `SagaContext`.
     """
 
     step: StepId
@@ -153,9 +159,10 @@ class Started(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=Fa
 
 
 class Retried(msgspec.Struct, frozen=True, array_like=True, tag="retried", gc=False):
-    """Names the next transaction of a transactional step, or of its compensation.
+    """Names the next transaction of a transactional step or of its compensation.
 
-    The one before can commit no more: its abort was recorded, or refused below the horizon.
+    The previous one can no longer commit: its abort was recorded, or was rejected because it is
+    below the horizon.
     """
 
     step: StepId
@@ -166,8 +173,9 @@ class Retried(msgspec.Struct, frozen=True, array_like=True, tag="retried", gc=Fa
 class Failed(msgspec.Struct, frozen=True, array_like=True, tag="failed", gc=False):
     """An attempt of a step or of its compensation raised an exception.
 
-    `counts` is False for an outage of the log or of a resource, which uses up no attempt. A
-    declared error stands here before the step is closed: it is the answer if that finds nothing.
+    `counts` is False for an outage of the log or of a resource, which does not use up an attempt. A
+    declared error is recorded here before the step is fenced, and becomes the outcome if fencing
+    shows that no call took effect.
     """
 
     step: StepId
@@ -177,7 +185,7 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="failed", gc=Fals
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, tag="ended", gc=False):
-    """The step's answer, at the place where the saga function got it. `clock_ms` is its time."""
+    """A step's outcome, at the position and time at which the saga function received it."""
 
     step: StepId
     answer: StepAnswer
@@ -192,12 +200,12 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TimerOrigin(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identity of a timer within its run; see `saga.timers`.
+    """Identity of a timer within its run; see `TimerTracker`.
 
     Attributes:
-        turn: The number of recorded answers that the function had received when it set the timer.
+        turn: The number of recorded responses that the function had received when it set the timer.
         timer: Its kind and duration.
-        rank: The number of equal timers that were set before it in that turn.
+        rank: The number of equal timers that were set before it in that activation.
     """
 
     turn: int
@@ -206,7 +214,7 @@ class TimerOrigin(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Slept(msgspec.Struct, frozen=True, array_like=True, tag="slept", gc=False):
-    """A sleep of the saga function is over, at this place among its answers.
+    """A timer fired, at this position among the saga function's responses.
 
     Releases up to 0.2.0 write no `origin` and identify the timer by `sleep`, its position.
     """
@@ -217,7 +225,7 @@ class Slept(msgspec.Struct, frozen=True, array_like=True, tag="slept", gc=False)
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True, tag="version", gc=False):
-    """The saga function asked which version of its code to follow, and goes on with this one."""
+    """The saga function called `sagas.version` and received this number."""
 
     key: StepId
     name: str
@@ -225,7 +233,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True, tag="version", gc=Fa
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True, tag="awaited", gc=False):
-    """The saga function waits for an event of that name; `shape` is that of its value."""
+    """The saga function waits for the named event. `schema` is the JSON schema of its value."""
 
     event: StepId
     name: str
@@ -233,7 +241,7 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True, tag="awaited", gc=Fa
 
 
 class Received(msgspec.Struct, frozen=True, array_like=True, tag="received", gc=False):
-    """The saga function got the event that came as `sent`, at this place among its answers."""
+    """The saga function received the event `sent`, at this position among its responses."""
 
     event: StepId
     sent: SentId
@@ -241,21 +249,21 @@ class Received(msgspec.Struct, frozen=True, array_like=True, tag="received", gc=
 
 
 class CancelRequested(msgspec.Struct, frozen=True, array_like=True, tag="cancel", gc=False):
-    """A person, or a deadline, wants the saga to go back. It counts until the pivot starts."""
+    """An operator or the deadline requests compensation. Ignored once the pivot has started."""
 
     by: str
     reason: str
 
 
 class Resumed(msgspec.Struct, frozen=True, array_like=True, tag="resumed", gc=False):
-    """A person lets go on what was parked."""
+    """An operator resumed the parked saga function or parked compensations."""
 
     by: str
     reason: str
 
 
 class Skipped(msgspec.Struct, frozen=True, array_like=True, tag="skipped", gc=False):
-    """A person says that the step's compensation is not to be waited for any more."""
+    """An operator decided that the saga must no longer wait for this step's compensation."""
 
     step: StepId
     by: str
@@ -263,18 +271,18 @@ class Skipped(msgspec.Struct, frozen=True, array_like=True, tag="skipped", gc=Fa
 
 
 class Parked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=False):
-    """It cannot go on by itself. `step` is the one whose compensation failed too often, if any."""
+    """The saga needs an operator. `step` is set if that step's compensation failed too often."""
 
     reason: str
     step: StepId | None = None
 
 
 class FormatMarker(msgspec.Struct, frozen=True, array_like=True, tag="format 2", gc=False):
-    """Releases up to 0.2.0 would continue this saga wrongly; they refuse an unknown fact."""
+    """Stops releases up to 0.2.0, which would continue this saga wrongly: they cannot read it."""
 
 
 class Compensating(msgspec.Struct, frozen=True, array_like=True, tag="compensating", gc=False):
-    """From here on the saga function is never run again."""
+    """Compensation has started. The saga function is never run again."""
 
     cause: Cause
 
@@ -282,10 +290,11 @@ class Compensating(msgspec.Struct, frozen=True, array_like=True, tag="compensati
 class CompensationStarted(
     msgspec.Struct, frozen=True, array_like=True, tag="compensation started", gc=False
 ):
-    """Stands before the compensation can have any effect.
+    """Recorded before the compensation can have any effect.
 
-    `result` is the step's, or None when nobody knows whether it happened. `answer` is what the saga
-    function gets afterwards; None in a saga that goes back.
+    Attributes:
+        result: The step's result, or None if it is unknown whether the step took effect.
+        outcome: Delivered to the saga function afterwards; None if the whole saga is compensating.
     """
 
     step: StepId
@@ -297,17 +306,19 @@ class CompensationStarted(
 class CompensationEnded(
     msgspec.Struct, frozen=True, array_like=True, tag="compensation ended", gc=False
 ):
-    """Nothing of the step is left. `needed` is False if it never happened."""
+    """No effect of the step remains. `needed` is False if the step never took effect."""
 
     step: StepId
     needed: bool = True
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, tag="done", gc=False):
-    """The last event of a saga, and the only one that its caller is told.
+    """The last event of a saga, and the only one that is reported to its caller.
 
-    `result` is that of a completed one, `cause` why any other went back; `skipped` names the
-    compensations that are missing from one that failed to compensate.
+    Attributes:
+        result: The return value of a completed saga.
+        cause: The reason for compensation, in any other state.
+        skipped: The compensations that are missing from a saga that failed to compensate.
     """
 
     state: State
@@ -316,11 +327,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="done", gc=False):
     skipped: tuple[Skipped, ...] = ()
 
 
-# Remarks: releases that do not know one go on without it, see `saga.codec`.
+# Optional events: a release that does not know one skips it; see `decode_entry`.
 
 
 class Sent(msgspec.Struct, frozen=True, array_like=True, tag="sent", gc=False):
-    """Somebody has sent the saga an event: once for each name and `key`."""
+    """An external event was sent to the saga. It is recorded once per name and key."""
 
     name: str
     key: str
@@ -329,12 +340,12 @@ class Sent(msgspec.Struct, frozen=True, array_like=True, tag="sent", gc=False):
 
     @property
     def id(self) -> SentId:
-        """Tells it from all others that were sent to the saga."""
+        """The identifier of this event among all that were sent to the saga."""
         return self.name, self.key
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True, tag="set aside", gc=False):
-    """The saga function got this event and could not read it, so it waits for the next one."""
+    """The saga function could not decode this event, and waits for the next one."""
 
     sent: SentId
     why: str
@@ -348,15 +359,15 @@ class Validated(msgspec.Struct, frozen=True, array_like=True, tag="validated", g
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, tag="progress", gc=False):
-    """What the saga function says of how far it is, as JSON."""
+    """The value that the saga function passed to `sagas.progress`, as JSON."""
 
     value: bytes
 
 
 class Resting(msgspec.Struct, frozen=True, array_like=True, tag="resting", gc=False):
-    """No step runs: the saga function waits for these events, or until that time, if there is one.
+    """No step is running: the saga function waits for `events`, or until `until_ms` if that is set.
 
-    Operators read it, and `saga.timers` checks firings without an origin against it.
+    It is shown to operators, and `TimerTracker` checks firings without an origin against it.
     """
 
     events: tuple[str, ...] = ()
@@ -364,7 +375,7 @@ class Resting(msgspec.Struct, frozen=True, array_like=True, tag="resting", gc=Fa
 
 
 class TimersSet(msgspec.Struct, frozen=True, array_like=True, tag="timers", gc=False):
-    """The timers that the saga function set in one turn, in order; see `saga.timers`."""
+    """The timers that the saga function set in one activation, in order; see `TimerTracker`."""
 
     turn: int
     timers: tuple[Timer, ...]
@@ -447,15 +458,15 @@ Fact = (
     | CompensationEnded
     | Done
 )
-"""What nobody may overlook who goes on with the saga."""
+"""The events that a process must understand to continue a saga."""
 
 JournalEvent = Fact | Remark
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One append to the journal: what its writer had ready, in the order in which it happened.
+    """One append to the journal: the events that its writer had buffered, in order.
 
-    One's own entry is the one with one's own token. `clock_ms` is the writer's clock.
+    A writer recognizes its own entries by `token`. `clock_ms` is the writer's clock.
     """
 
     token: Token

@@ -1,6 +1,7 @@
-"""Whether a step failed because of the network, or of a server that is busy or away for a moment.
+"""Recognize errors caused by the network or by a temporarily busy or unavailable server.
 
-Such a failure says nothing of the order, so it is not undone at once.
+Such an error says nothing about the request itself, so the step is retried before the saga is
+compensated.
 """
 
 from __future__ import annotations
@@ -34,28 +35,28 @@ _NAMES = {
     "OperationalError",  # databases
 }
 _STATUSES = {408, 425, 429, 502, 503, 504}
-"""Answers of HTTP that ask for patience."""
+"""HTTP statuses that indicate a temporary condition."""
 
 
 def is_of_the_network(error: BaseException) -> bool:
-    """Whether it is such a failure, or was raised from one."""
+    """Return whether the error, or one of its causes, is a transient network error."""
     return any(map(_is_one, causes(error)))
 
 
 def _is_one(error: BaseException) -> bool:
     if isinstance(error, _CLASSES) or (isinstance(error, OSError) and error.errno in _NUMBERS):
         return True
-    kinds = type(error).__mro__
-    if any(each.__name__ in _NAMES and each.__module__ != "sqlite3" for each in kinds):
+    classes = type(error).__mro__
+    if any(cls.__name__ in _NAMES and cls.__module__ != "sqlite3" for cls in classes):
         return True
     return _status(error) in _STATUSES
 
 
 def _status(error: BaseException) -> object:
-    """The status of an answer, as httpx and requests, aiohttp and urllib have it."""
-    answered = getattr(error, "response", error)
+    """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
+    response = getattr(error, "response", error)
     for name in ("status_code", "status", "code"):
-        status = getattr(answered, name, None)
+        status = getattr(response, name, None)
         if type(status) is int:
             return status
     return None

@@ -13,18 +13,18 @@ from syncpoint.saga.model import Entry, Owner, Token
 from syncpoint.saga.signature import RecordedFunction
 
 
-def explain_newer_step(course: Course, steps: Mapping[str, RecordedFunction]) -> str:
+def explain_newer_step(state: Course, steps: Mapping[str, RecordedFunction]) -> str:
     """Return why this code cannot call or replay a recorded step, or an empty string.
 
     Without this check, a replay would park the saga because the step's digest differs.
     """
-    remaining = {step.id for step in course.left()}
-    for step in course.steps.values():
+    remaining = {step.id for step in state.left()}
+    for step in state.steps.values():
         definition = steps.get(step.started.name)
         may_be_called = step.id in remaining and (
             not step.has_ended or step.started.kind.compensatable
         )
-        if definition is None or not (may_be_called or course.cause is None):
+        if definition is None or not (may_be_called or state.cause is None):
             continue
         digest = None if may_be_called else step.id.rpartition(":")[0].rpartition(":")[2]
         reason = definition.parameters.explain_newer_call(step.started.arguments, digest)

@@ -1,7 +1,7 @@
-"""The objects whose methods are steps and sagas: one of each class in a process.
+"""The instances whose methods are steps and sagas: one per class in each process.
 
-`self` is not recorded. Whichever process goes on with a saga uses its own object of that class, so
-there has to be one, and a call through another would do its work elsewhere after a crash.
+`self` is not recorded. The process that continues a saga uses its own registered instance, so a
+call through any other instance would run on a different object after a crash.
 """
 
 from __future__ import annotations
@@ -10,30 +10,31 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 
 class Objects:
-    """Found by the class that defines the method, also when the object is of a derived one."""
+    """Maps each class, including base classes, to its registered instance."""
 
     def __init__(self) -> None:
         self._by_class: dict[type, object] = {}
 
-    def register(self, each: object) -> None:
-        """From now on this object is the one of its class, and of those that it derives from."""
-        for kind in type(each).__mro__[:-1]:
-            self._by_class[kind] = each
+    def register(self, instance: object) -> None:
+        """Use this instance for its class and all its base classes."""
+        for cls in type(instance).__mro__[:-1]:
+            self._by_class[cls] = instance
 
-    def of(self, kind: type, shown: str) -> object:
-        """The object for a method of that class; `ConfigurationError` if there is none."""
-        found = self._by_class.get(kind)
-        if found is None:
+    def of(self, cls: type, method_name: str) -> object:
+        """Return the instance for a method of `cls`, or raise `ConfigurationError`."""
+        instance = self._by_class.get(cls)
+        if instance is None:
             raise ConfigurationError(
-                f"{shown} is a method, and this process has no {kind.__name__} for it: call "
-                f"sagas.register(...) with the {kind.__name__} where you make it"
+                f"{method_name} is a method, and this process has no {cls.__name__} for it: call "
+                f"sagas.register(...) with the {cls.__name__} where you make it"
             )
-        return found
+        return instance
 
-    def refuse_another(self, each: object, kind: type, shown: str) -> None:
-        """Raise `ConfigurationError` unless this is the object of its class."""
-        if self.of(kind, shown) is not each:
+    def refuse_another(self, instance: object, cls: type, method_name: str) -> None:
+        """Raise `ConfigurationError` unless `instance` is the one registered for `cls`."""
+        if self.of(cls, method_name) is not instance:
             raise ConfigurationError(
-                f"{shown} was called on another {kind.__name__} than the one that was given to "
+                f"{method_name} was called on another {cls.__name__} than the one that was "
+                "given to "
                 "sagas.register(...), which a saga uses after a crash: register this one"
             )

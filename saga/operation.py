@@ -1,19 +1,12 @@
-"""Steps of sagas that are transactions: what `saga` needs of the coordinator.
+"""Run a step or a compensation as a global transaction.
 
-An operation of a step, its work or its compensation, happens once at most, whoever tries it: its
-commit takes a claim that is named after it, and carries its result. Each try is an *attempt*, a
-transaction whose id is drawn first. It stands in the saga's journal before the attempt may prepare,
-and the next attempt begins only when `decide` has said that the former one never commits.
+An operation takes effect at most once, whichever process tries it, because its commit takes a claim
+named after the operation and carries its result. Each *attempt* is a transaction whose id is
+generated first and is recorded in the journal before it may prepare. The next attempt starts only
+after `decide` has established that the previous one can never commit.
 
-    operation = Operation(coordinator, step_claim(run, step, "work"))
-    attempt = operation.draw()                      # `started` appends it, beside the work
-    async with operation.attempt(attempt, timeout=10) as transaction:
-        transaction.before_commit(started.wait)     # what it raises aborts the attempt
-        result = await function()                   # joins, as any transactional function does
-        transaction.attach(encoded(result))
-
-Left without an exception the operation has happened. After any other end `decide` tells whether it
-has, in any process and however much later.
+If an `attempt` block exits without an exception, the operation has taken effect. Otherwise `decide`
+determines whether it has, in any process and at any later time.
 """
 
 from __future__ import annotations
@@ -32,29 +25,30 @@ LOOK_SECONDS = 0.05
 
 
 class Happened(msgspec.Struct, frozen=True):
-    """The operation has taken effect, by this attempt's commit, with what was attached to it."""
+    """The attempt whose commit made the operation take effect, with its attached result."""
 
     transaction: TransactionId
     result: bytes
 
 
 class Operation:
-    """One operation of a step, named by its claim."""
+    """A transactional step or compensation, identified by its claim."""
 
     def __init__(self, coordinator: Coordinator, claim: Claim) -> None:
         self._coordinator = coordinator
         self._claim = claim
 
     def draw(self) -> TransactionId:
-        """The id of the next attempt, which is to begin soon.
+        """Generate the transaction id for an attempt that will start soon.
 
-        Raises `LogUnavailable` while this machine's clock is too far behind, and `TransactionError`
-        while the coordinator is closing: nothing was begun.
+        Raises:
+            LogUnavailable: The local clock is too far behind.
+            TransactionError: The coordinator is closing.
         """
         return self._coordinator.engine().draw()
 
     def attempt(self, transaction: TransactionId, *, timeout: float | None = None) -> Scope:
-        """A block that is this attempt, with a deadline in seconds; see `Coordinator.transaction`.
+        """Return the transaction block of an attempt; see `Coordinator.transaction`.
 
         It never joins another transaction, and its commit is always recorded.
         """
@@ -63,26 +57,28 @@ class Operation:
     def attempt_blocking(
         self, transaction: TransactionId, *, timeout: float | None = None
     ) -> BlockingScope:
-        """The same for a step that is an ordinary function, in its thread."""
+        """Return the transaction block of an attempt of a synchronous step, in its thread."""
         return BlockingScope(self._coordinator.blocking, self._options(transaction, timeout))
 
     def _options(self, transaction: TransactionId, timeout: float | None) -> Options:
         options = self._coordinator.options(timeout, None, Propagation.REQUIRES_NEW)
-        what = f"the step {self._claim.key}"
+        description = f"the step {self._claim.key}"
         return msgspec.structs.replace(
-            options, claims=(self._claim,), transaction=transaction, what=what
+            options, claims=(self._claim,), transaction=transaction, what=description
         )
 
     async def decide(self, attempt: TransactionId) -> Happened | None:
-        """End an attempt, wherever it may still run, and tell whether the operation has happened.
+        """Decide an attempt, wherever it may still run, and return the one that committed, if any.
 
-        Proposes abort and obeys what stands. None is definite: neither this attempt nor one before
-        it has committed or ever will. Waits for a last resource that has the answer. Raises
-        `LogUnavailable`, after which it is to be asked again.
+        This proposes abort and follows the recorded decision, waiting for a last resource if that
+        holds it. None is final: neither this attempt nor an earlier one has committed or ever will.
+
+        Raises:
+            LogUnavailable: Retrying is safe.
         """
         log = self._coordinator.engine().log
         while True:
-            # Whether the attempt's record still stands does not matter: the claim outlives it.
+            # The attempt's record may have been purged; the claim outlives it.
             await end_attempt(log, attempt)
             state = await log.read_key(self._claim)
             if state.holder is None:
@@ -93,17 +89,17 @@ class Operation:
                 return Happened(state.holder, result)
             attempt = state.holder
 
-    async def until_ended(self, happened: Happened) -> None:
-        """Wait until all branches have ended, as who called the operation would have.
+    async def until_ended(self, committed: Happened) -> None:
+        """Wait until all branches have committed, so that the next step sees this one's writes.
 
-        So the next step finds what this one has done. A database that is away for longer than a
-        transaction may take is not waited for. Raises `LogUnavailable`.
+        The wait ends after the transaction timeout if a database is unreachable. Raises
+        `LogUnavailable`.
         """
         engine, clock = self._coordinator.engine(), asyncio.get_running_loop().time
-        until = clock() + engine.settings.timeout
-        while clock() < until:
+        deadline = clock() + engine.settings.timeout
+        while clock() < deadline:
             await engine.write_marks()
-            record = (await engine.log.read(happened.transaction)).record
+            record = (await engine.log.read(committed.transaction)).record
             if record is None or record.finished:
                 return
             await asyncio.sleep(LOOK_SECONDS)

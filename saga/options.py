@@ -1,4 +1,4 @@
-"""What can be said of a step, and which of it goes together."""
+"""Step options, their limits and their validation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from syncpoint.saga.model import Kind, Manner
 
 ATTEMPTS_MAX = 1000
 NETWORK_ATTEMPTS = 8
-"""So often, in about a minute, a step is called whose network fails and that has no `attempts`."""
+"""Attempts on network errors for a step without `attempts`; they take about a minute."""
 BACKOFF_SECONDS = 0.5
 SECONDS_MAX = 24 * 3600.0
 SAGA_SECONDS_MAX = 10 * 365 * 24 * 3600.0
@@ -20,7 +20,7 @@ EVENT_NAME_CHARACTERS_MAX = 200
 
 
 class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The arguments of `@sagas.step`, by the same names; see there."""
+    """The options of `@sagas.step`, which documents them."""
 
     errors: tuple[type[Exception], ...] = ()
     pivot: bool = False
@@ -34,15 +34,15 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     compensation_attempts: int | None = None
 
     def validate(self, step: str) -> StepOptions:
-        """Return self; raises `ConfigurationError` naming the step, the option and the fix."""
+        """Return self, or raise `ConfigurationError` naming the step, the option and the fix."""
 
-        def refuse(why: str) -> None:
-            raise ConfigurationError(f"{step}: {why}")
+        def refuse(reason: str) -> None:
+            raise ConfigurationError(f"{step}: {reason}")
 
         for name in ("pivot", "retriable", "harmless", "transactional"):
-            answer = getattr(self, name)
-            if not isinstance(answer, bool):
-                refuse(f"{name} is {answer!r}: give True or False")
+            flag = getattr(self, name)
+            if not isinstance(flag, bool):
+                refuse(f"{name} is {flag!r}: give True or False")
         errors: object = self.errors
         if not isinstance(errors, tuple | list):
             refuse(f"errors is {errors!r}: give a tuple of exception classes")
@@ -71,9 +71,9 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
                 refuse(f"{name} is {seconds!r}: give seconds above 0 and up to {SECONDS_MAX:g}")
         return self
 
-    def or_else(self, defaults: StepOptions, said: Collection[str]) -> StepOptions:
-        """These options, with the defaults for what was not said, as far as they suit the step."""
-        names = {"attempts", "backoff", "timeout", "compensation_attempts"} - set(said)
+    def or_else(self, defaults: StepOptions, specified: Collection[str]) -> StepOptions:
+        """Return these options with the applicable defaults for those that were not specified."""
+        names = {"attempts", "backoff", "timeout", "compensation_attempts"} - set(specified)
         if self._ends_by_itself:
             names.discard("attempts")
         return msgspec.structs.replace(self, **{name: getattr(defaults, name) for name in names})
@@ -89,7 +89,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
         return Manner.PLAIN if self.barrier is None else Manner.BARRIER
 
     def kind(self, *, compensatable: bool) -> Kind:
-        """What the journal and the protocol are told."""
+        """Return the options that the journal and the state machine need."""
         return Kind(
             manner=self._manner,
             compensatable=compensatable,
@@ -102,16 +102,17 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def is_duration(seconds: object, most: float) -> bool:
-    """Whether it is a number of seconds above 0 and up to `most`."""
-    return type(seconds) in (int, float) and 0 < seconds <= most  # type: ignore[operator]
+def is_duration(seconds: object, maximum: float) -> bool:
+    """Return whether `seconds` is a number above 0 and at most `maximum`."""
+    return type(seconds) in (int, float) and 0 < seconds <= maximum  # type: ignore[operator]
 
 
 def check_event_name(name: object) -> None:
-    """Raise `ConfigurationError` for what is no name of an event."""
+    """Raise `ConfigurationError` unless `name` is a valid event name."""
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
         raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
     if len(name) > EVENT_NAME_CHARACTERS_MAX:
         raise ConfigurationError(
-            f"event {name:.80}… has {len(name)} characters: name it in {EVENT_NAME_CHARACTERS_MAX}"
+            f"event name {name:.80}… has {len(name)} characters: use at most "
+            f"{EVENT_NAME_CHARACTERS_MAX}"
         )

@@ -1,4 +1,4 @@
-"""Which program this is, by the functions that it defines: the evidence of `saga.service`."""
+"""Determine the service identity of this process from its saga functions."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from syncpoint.saga.function import SagaFunction
 from syncpoint.saga.service import NAME_CHARACTERS_MAX, Program, Service, why_another
 
 TEXT_SECONDS = 10.0
-"""So long a file counts as it was read: it is compared for each saga that waits, once a second."""
+"""Seconds to cache a source file, which is compared every second for each waiting saga."""
 
 ARGUMENTS_SHOWN = 80
 
 
 class Services:
-    """Tells whether sagas of the log are those of this program.
+    """Decides whether the sagas in a log belong to this program.
 
-    `participants` are the names of those that its coordinator has.
+    `participants` returns the names of its coordinator's participants.
     """
 
     def __init__(
         self, name: str | None, formerly: Collection[str], participants: Callable[[], list[str]]
     ) -> None:
-        """Raises `ConfigurationError` for a name that is none."""
+        """Raise `ConfigurationError` for an invalid name."""
         self.name = "" if name is None else _checked("service", name)
         if isinstance(formerly, str):
             raise ConfigurationError(f"formerly is {formerly!r}: give a list of names")
-        self._formerly = tuple(_checked("formerly", each) for each in formerly)
+        self._formerly = tuple(_checked("formerly", previous) for previous in formerly)
         self._participants = participants
-        # Weakly, since a function inside another is defined anew whenever that one runs.
+        # Weak, because a nested function is redefined whenever its enclosing function runs.
         self._ours: WeakKeyDictionary[SagaFunction[..., Any, Any], Service] = WeakKeyDictionary()
         self._texts: dict[str, tuple[float, bytes | None]] = {}
 
@@ -47,37 +47,37 @@ class Services:
         return name == self.name or name in self._formerly
 
     def of(self, saga: SagaFunction[..., Any, Any]) -> Service:
-        """What is recorded of a saga that begins here."""
-        known = self._ours.get(saga)
-        if known is None:
+        """Return the identity to record for a saga that starts in this process."""
+        identity = self._ours.get(saga)
+        if identity is None:
             program, file = _program_of(saga.function)
             participants = tuple(sorted(self._participants()))
-            known = Service(self.name, program, file, participants, platform.node())
-            self._ours[saga] = known
-        return known
+            identity = Service(self.name, program, file, participants, platform.node())
+            self._ours[saga] = identity
+        return identity
 
-    def why_another(self, theirs: Service | None, saga: SagaFunction[..., Any, Any]) -> str:
-        """See `saga.service.why_another`."""
-        own = getattr(saga.function, "__name__", saga.name)
-        ours = Program(self.of(saga), (saga.name, own), self._text, self._formerly)
-        return why_another(theirs, ours)
+    def why_another(self, recorded: Service | None, saga: SagaFunction[..., Any, Any]) -> str:
+        """Return why a saga belongs to another service, or an empty string if it is this one's."""
+        function_name = getattr(saga.function, "__name__", saga.name)
+        program = Program(self.of(saga), (saga.name, function_name), self._text, self._formerly)
+        return why_another(recorded, program)
 
     def _text(self, file: str) -> bytes | None:
-        read, text = self._texts.get(file, (-TEXT_SECONDS, None))
+        read_at, source = self._texts.get(file, (-TEXT_SECONDS, None))
         now = time.monotonic()
-        if now - read >= TEXT_SECONDS:
+        if now - read_at >= TEXT_SECONDS:
             try:
-                text = Path(file).read_bytes()
+                source = Path(file).read_bytes()
             except OSError:
-                text = None
-            self._texts[file] = now, text
-        return text
+                source = None
+            self._texts[file] = now, source
+        return source
 
 
-def _checked(what: str, name: object) -> str:
+def _checked(parameter: str, name: object) -> str:
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
-        raise ConfigurationError(f"{what} is {name!r:.80}: give the service a name")
-    if what == "service" and len(name) > NAME_CHARACTERS_MAX:
+        raise ConfigurationError(f"{parameter} is {name!r:.80}: give the service a name")
+    if parameter == "service" and len(name) > NAME_CHARACTERS_MAX:
         raise ConfigurationError(
             f"service {name!r:.80} has {len(name)} characters: use up to {NAME_CHARACTERS_MAX}"
         )
@@ -85,7 +85,7 @@ def _checked(what: str, name: object) -> str:
 
 
 def _program_of(function: Any) -> tuple[str, str]:
-    """The module that defines a function, as others import it, and its file."""
+    """Return the import name and the file of the module that defines a function."""
     name = getattr(unwrap(function), "__module__", None) or "__main__"
     module = sys.modules.get(name)
     file = getattr(module, "__file__", None)
@@ -102,10 +102,10 @@ def _program_of(function: Any) -> tuple[str, str]:
 
 
 def _command_line() -> str:
-    """What names a program without a file: `python -c`, or somebody who types at a prompt."""
+    """Return a name for a program without a file: `python -c` or an interactive session."""
     if "-c" not in sys.orig_argv:
         return f"python in {Path.cwd()}"
-    given = sys.orig_argv[sys.orig_argv.index("-c") + 1 :]
-    digest = blake2b("\0".join(given).encode(errors="replace"), digest_size=4).hexdigest()
-    arguments = " ".join(given[1:])
+    command = sys.orig_argv[sys.orig_argv.index("-c") + 1 :]
+    digest = blake2b("\0".join(command).encode(errors="replace"), digest_size=4).hexdigest()
+    arguments = " ".join(command[1:])
     return " ".join(f"python -c … {arguments:.{ARGUMENTS_SHOWN}} ({digest})".split())

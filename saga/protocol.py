@@ -1,22 +1,19 @@
-"""Sagas as a table: `Saga.step(event) -> actions`.
+"""The saga state machine: `SagaStateMachine.step(event) -> actions`.
 
-Of the same shape as `coordinator.protocol`: a pair of phase and event that is absent from `RULES`
-is illegal, raises `ProtocolError` and changes nothing. There is no clock, no randomness and no I/O;
-steps are names and bytes. The caller's loop:
+As in the two-phase commit state machine, a pair of phase and input that is absent from `RULES` is
+illegal: it raises `ProtocolError` and changes nothing. There is no clock, randomness or I/O, and
+steps are only names and bytes. The caller performs the actions in order and feeds each result back
+as an input. The result of `StartFunction` or `ResumeFunction` must be the very next input.
 
-    actions = saga.step(event)
-    for action in actions:      # in order; `Begin` and `Reply` are answered before anything else
-        ...                     # perform it; its answer is an event
+Each new journal event is applied to `journal_state` and buffered in `_pending`. One append is in
+flight at a time, and the next one carries everything buffered meanwhile.
 
-How the rules can be read off:
+`CallStep` is emitted only for a start that is durable, and only after this owner's `OwnerChanged`
+is durable. A step's next action depends on the journal state alone (`next_action`), so a takeover
+uses the same code as the first run.
 
-* Whatever is to be written is applied to `saga.course` and put into `_pending`. One append at a
-  time is under way; the next one carries all that became ready meanwhile.
-* `Call` leaves only for what stands in the journal, and nothing leaves before our `Owner` stands.
-* What is to be done for a step follows from what the journal says of it (`saga.next_move`), so
-  that who takes a saga over goes on by the same code as who began it.
-* The saga function is a partner like the log: it is told one answer at a time, in the order of the
-  journal, and what it asks for must be what the journal has next, as long as it has anything.
+The saga function receives one response at a time, in journal order. During replay, each of its
+commands must match the next event in the journal.
 """
 
 from __future__ import annotations
@@ -119,22 +116,24 @@ from syncpoint.saga.next_move import Move, holds_cancellation_back, next_move, r
 from syncpoint.saga.timers import TimerMismatch, Timers
 
 EVENTS_MAX = 12
-"""In one entry: each holds a value of up to 64 KiB, and an entry takes a megabyte."""
+"""Each event can hold a value of 64 KiB, and an entry is limited to a megabyte."""
 
 SHOWN_MAX = 200
-"""Characters of a step's arguments, where a message tells them."""
+"""Limit for a step's arguments in messages."""
 
 REST_MS_MIN = 1000
-"""A shorter sleep is over before somebody looks what the saga waits for."""
+"""A shorter sleep is not recorded as `SagaIdle`: it would end before an operator saw it."""
 
 DEADLINE = StepId("deadline")
-"""The alarm of the whole saga, and who cancels it then."""
+"""The timer key of the saga's deadline, and the `by` of the resulting cancellation."""
 
 
 class Phase(StrEnum):
+    """The phase of a `SagaStateMachine`."""
+
     NEW = "new"
     TURNING = "turning"
-    """The saga function runs."""
+    """An activation of the saga function is in progress."""
     FORWARD = "forward"
     BACKWARD = "backward"
     ENDED = "ended"
@@ -143,10 +142,13 @@ class Phase(StrEnum):
 
 
 class Saga:
-    """One saga as one owner sees it.
+    """The state machine of one saga, for one period of ownership.
 
-    `token` is drawn afresh for each take-over; `began_ms` is the time at which the run was drawn.
-    After `timeout` seconds from then on the saga is asked to go back.
+    Args:
+        token: Identifies this owner's entries. It must be new for each takeover.
+        member: The owning member.
+        started_ms: The time at which the run's id was generated.
+        timeout: Seconds after `started_ms` at which the saga is cancelled.
     """
 
     def __init__(
@@ -161,7 +163,7 @@ class Saga:
         """None if there is no deadline, or the journal already says that it has passed."""
         self._is_late = False
         self._follows_timely_event = False
-        """The function's last answer was an event that was sent before the deadline."""
+        """The function's last response was an event that was sent before the deadline."""
         self._follows_event = False
         self._held_pivots: dict[StepId, StepAsked] = {}
         """Pivots that wait for overdue timeouts to fire, since a started pivot ignores them."""
@@ -170,23 +172,23 @@ class Saga:
         self._owns = False
         self._clock_ms = began_ms
         self._time_ms = began_ms
-        """The time of the saga function: that of the answer which it got last."""
+        """The saga function's clock: the time of its last response."""
         self._number = 0
         self._noted = 0
         self._stood = 0
-        """Of the events that were noted here."""
+        """How many of the `_recorded_count` events of this owner are durable."""
         self._pending: list[JournalEvent] = []
         self._sent: tuple[JournalEvent, ...] = ()
         self._history: deque[JournalEvent] = deque()
         self._was_parked = ""
-        """Why the saga function could not go on, as the journal says last."""
+        """The journal's latest reason for parking the saga function."""
         self._replies: deque[tuple[StepId, Answer]] = deque()
         self._ready: dict[StepId, StepAnswer | Woken] = {}
         self._sleeps: dict[StepId, int] = {}
         self._alarms: dict[StepId, int] = {}
-        """The sleeps that the engine has been asked for."""
+        """The due times of the timers that the engine was asked to start."""
         self._awaited: dict[StepId, str] = {}
-        """The events that the saga function waits for, by their names."""
+        """The name of each event that the saga function waits for."""
         self._arrivals = Arrivals()
         self._outcome: Outcome | None = None
         self._unheard: Cause | None = None
@@ -194,9 +196,10 @@ class Saga:
         self._actions: list[Action] = []
 
     def step(self, event: Event) -> list[Action]:
-        """Take the event, return the actions it calls for; none of them has happened yet.
+        """Process one input and return the actions that the caller must perform.
 
-        Raises `ProtocolError`, with the state unchanged, when the event is illegal here.
+        Raises:
+            ProtocolError: The input is illegal in this phase. The state is unchanged.
         """
         rule = RULES.get((self.phase, type(event)))
         if rule is None:
@@ -207,20 +210,20 @@ class Saga:
 
     @property
     def next_entry(self) -> int:
-        """The number of the first entry of the journal that is not known here."""
+        """The number of the first journal entry that has not been seen yet."""
         return self._number
 
     @property
     def is_written(self) -> bool:
-        """All that `course` says stands in the journal."""
+        """True if everything in `journal_state` is durable."""
         return not self._sent and not self._pending
 
     @property
     def awaits_events(self) -> bool:
-        """An event that somebody sends may wake the saga function."""
+        """True if an external event could resume the saga function."""
         return bool(self._awaited) and self.phase is Phase.FORWARD
 
-    # The journal is told to the saga function again, as far as it goes.
+    # Replay of the journal.
 
     def _opened(self, event: Opened) -> None:
         for entry in event.entries:
@@ -235,22 +238,22 @@ class Saga:
             self.phase = Phase.ENDED
             self._do(Tell(last))
             return
-        for each in self._history:
-            if isinstance(each, Parked) and each.step is None:
-                self._was_parked = each.reason
-            elif isinstance(each, Owner | Resumed):
+        for recorded in self._history:
+            if isinstance(recorded, Parked) and recorded.step is None:
+                self._was_parked = recorded.reason
+            elif isinstance(recorded, Owner | Resumed):
                 self._was_parked = ""
         self._pending.append(Owner(self._member))
         self._noted = 1
-        if not any(isinstance(each, Compensating) for each in self._history):
+        if not any(isinstance(recorded, Compensating) for recorded in self._history):
             self.phase = Phase.TURNING
             if self._timeout is not None and not any(map(_is_of_the_deadline, self._history)):
                 self._deadline_ms = self._time_ms + round(self._timeout * 1000)
                 self._sleeps[DEADLINE] = self._deadline_ms
             self._do(Begin(self._time_ms))
             return
-        for each in self._history:
-            self.course.apply(each, standing=True)
+        for recorded in self._history:
+            self.course.apply(recorded, standing=True)
         self._history.clear()
         self.phase = Phase.BACKWARD
         self._go_on()
@@ -262,15 +265,15 @@ class Saga:
                 self._sent_ms.setdefault(event.id, entry.clock_ms)
 
     def _replay(self) -> None:
-        """Go on in the journal, up to what the saga function is to be told next."""
+        """Replay the next event, delivering it to the saga function if it is a response."""
         event = self._history.popleft()
         match event:
-            case Ended(step, answer, clock_ms):
-                if isinstance(answer, GivenUp) and not self.course.step(step).is_given_up:
+            case Ended(step, response, clock_ms):
+                if isinstance(response, GivenUp) and not self.course.step(step).is_given_up:
                     return self._changed(event)
                 self.course.apply(event, standing=True)
                 self._timers.next_turn()
-                return self._tell(step, answer, clock_ms)
+                return self._tell(step, response, clock_ms)
             case Slept():
                 return self._replay_firing(event)
             case Received(awaited, sent, clock_ms):
@@ -306,32 +309,32 @@ class Saga:
         return self.phase is Phase.FORWARD
 
     def _expected(self) -> JournalEvent | None:
-        """What the journal has next of what the saga function asked for or was answered."""
+        """Apply external events up to the function's next command or response, and return that."""
         while self._history and not isinstance(self._history[0], _OF_THE_FUNCTION):
             self._hear(self._history.popleft())
         return self._history[0] if self._history else None
 
-    def _changed(self, expected: JournalEvent, asked: str = "asks for nothing more") -> None:
+    def _changed(self, expected: JournalEvent, behavior: str = "requests nothing more") -> None:
         if isinstance(self._outcome, Raised):
-            asked = f"raised {_told(self._outcome.cause)}"
+            behavior = f"raised {_told(self._outcome.cause)}"
         self._park(
             f"the saga function has changed: the journal has {_shown(expected)} next, and the "
-            f"function {asked}; ask `version` where new code takes another way"
+            f"function {behavior}; use `sagas.version` where new code takes a different path"
         )
 
-    # What the saga function asks for.
+    # Commands of the saga function.
 
     def _turned(self, event: Turned) -> None:
-        steps = [each for each in event.asked if isinstance(each, StepAsked)]
-        asked_twice = any(each.step in self.course.steps for each in steps)
-        if asked_twice or self._outcome is not None:
+        steps = [command for command in event.asked if isinstance(command, StepAsked)]
+        has_duplicate = any(command.step in self.course.steps for command in steps)
+        if has_duplicate or self._outcome is not None:
             raise self._refuse(event)
         self.phase = Phase.FORWARD
-        for asked in event.asked:
+        for issued in event.asked:
             if self.phase is Phase.FORWARD:
-                self._ask(asked, steps)
+                self._ask(issued, steps)
         self._outcome = event.outcome
-        if not self._replies:  # a version or a refusal is answered within the turn
+        if not self._replies:  # a version or a rejection is delivered within the activation
             self._verify_timers(exceeds_journal=event.outcome is not None and not self.course.open)
         self._go_on()
 
@@ -340,39 +343,45 @@ class Saga:
         self._park(event.reason)
         self._go_on()
 
-    def _ask(self, asked: Asked, steps: Sequence[StepAsked]) -> None:
-        match asked:
+    def _ask(self, command: Asked, steps: Sequence[StepAsked]) -> None:
+        match command:
             case StepAsked():
-                self._ask_step(asked, steps)
+                self._ask_step(command, steps)
             case SleepAsked(sleep, seconds, kind):
                 timer = Timer(kind, round(seconds * 1000))
                 self._sleeps[sleep] = self._timers.start(sleep, timer, self._time_ms)
             case EventAsked():
-                self._ask_event(asked)
+                self._ask_event(command)
             case VersionAsked(key, name, newest):
                 self._ask_version(key, name, newest)
             case Abandoned(key):
                 self._abandon(key)
-            case Told(remark):
-                self._remark(remark)
+            case Told(event):
+                self._remark(event)
 
-    def _ask_step(self, asked: StepAsked, together: Sequence[StepAsked]) -> None:
+    def _ask_step(self, command: StepAsked, batch: Sequence[StepAsked]) -> None:
         expected = self._expected()
-        if isinstance(expected, Started) and expected.step == asked.step:
+        if isinstance(expected, Started) and expected.step == command.step:
             self.course.apply(self._history.popleft(), standing=True)
             return
-        why = refusal(self.course, asked, together)
-        if why:
-            self._replies.append((asked.step, Refused(why)))
-        elif asked.kind.pivot and not self._follows_event and self._has_overdue_timeout():
-            self._held_pivots[asked.step] = asked
+        reason = refusal(self.course, command, batch)
+        if reason:
+            self._replies.append((command.step, Refused(reason)))
+        elif command.kind.pivot and not self._follows_event and self._has_overdue_timeout():
+            self._held_pivots[command.step] = command
             if expected is None:  # 0.2.0 would expect the pivot's start here, and park the saga
                 self._note_marker()
         elif expected is not None:
-            self._changed(expected, f"asks for {_call(asked)}")
+            self._changed(expected, f"requests {_call(command)}")
         elif self._may_exceed_journal():
             self._note(
-                Started(asked.step, asked.name, asked.arguments, asked.kind, context=asked.context)
+                Started(
+                    command.step,
+                    command.name,
+                    command.arguments,
+                    command.kind,
+                    context=command.context,
+                )
             )
 
     def _has_overdue_timeout(self) -> bool:
@@ -384,29 +393,29 @@ class Saga:
             return self._verify_timers(exceeds_journal=True)
         return self.phase is Phase.FORWARD
 
-    def _ask_event(self, asked: EventAsked) -> None:
+    def _ask_event(self, command: EventAsked) -> None:
         expected = self._expected()
-        if isinstance(expected, Awaited) and expected.event == asked.event:
+        if isinstance(expected, Awaited) and expected.event == command.event:
             self.course.apply(self._history.popleft(), standing=True)
         elif expected is not None:
-            return self._changed(expected, f"waits for event {asked.name}")
+            return self._changed(expected, f"waits for event {command.name}")
         elif self._may_exceed_journal():
-            self._note(Awaited(asked.event, asked.name, asked.shape))
-        self._awaited[asked.event] = asked.name
+            self._note(Awaited(command.event, command.name, command.shape))
+        self._awaited[command.event] = command.name
         return None
 
-    def _remark(self, remark: Progress | SetAside | Validated) -> None:
-        """Write it down unless the journal has it, from a former run of the saga function."""
+    def _remark(self, event: Progress | SetAside | Validated) -> None:
+        """Record an optional event, unless an earlier execution of the function already did."""
         if self._expected() is None and self.phase is Phase.FORWARD:
-            if isinstance(remark, Progress):
-                is_known = remark.value == self.course.progress
+            if isinstance(event, Progress):
+                is_known = event.value == self.course.progress
             else:
-                is_known = remark.sent in self.course.set_aside
+                is_known = event.sent in self.course.set_aside
             if not is_known:
-                self._note(remark)
+                self._note(event)
 
     def _ask_version(self, key: StepId, name: str, newest: int) -> None:
-        expected, number = self._expected(), 0  # 0: code that did not ask has come past here
+        expected, number = self._expected(), 0  # 0: older code passed this point without asking
         if isinstance(expected, Version) and expected.key == key:
             self._history.popleft()
             number = expected.number
@@ -430,35 +439,35 @@ class Saga:
             step.is_given_up = True
             self._ready.pop(key, None)
 
-    # What it is told.
+    # Responses to the saga function.
 
-    def _tell(self, key: StepId, answer: Answer, time_ms: int) -> None:
+    def _tell(self, key: StepId, response: Answer, time_ms: int) -> None:
         self._time_ms = max(self._time_ms, time_ms)
-        if not isinstance(answer, VersionIs | Refused):
-            self._follows_event = isinstance(answer, Arrived)
+        if not isinstance(response, VersionIs | Refused):
+            self._follows_event = isinstance(response, Arrived)
         if self._outcome is None:
             self.phase = Phase.TURNING
-            self._do(Reply(key, answer, self._time_ms))
-        elif isinstance(answer, StepFailure):
-            self._unheard = self._unheard or Cause(answer.error, answer.message)
-        elif isinstance(answer, DeclaredError):
+            self._do(Reply(key, response, self._time_ms))
+        elif isinstance(response, StepFailure):
+            self._unheard = self._unheard or Cause(response.error, response.message)
+        elif isinstance(response, DeclaredError):
             name = self.course.step(key).started.name
-            self._unheard = self._unheard or Cause("", "", name, answer.value)
+            self._unheard = self._unheard or Cause("", "", name, response.value)
 
     def _give_answer(self) -> None:
         key = next(iter(self._ready))
-        answer = self._ready.pop(key)
+        response = self._ready.pop(key)
         time_ms = max(self._time_ms, self._clock_ms)
         self._save_timers()
         self._follows_timely_event = False
-        if isinstance(answer, Woken):
+        if isinstance(response, Woken):
             fired = self._timers.fire(key, time_ms)
-            answer = Woken(fired.is_early)
+            response = Woken(fired.is_early)
             self._note(Slept(key, time_ms, fired.origin))
         else:
             self._timers.next_turn()
-            self._note(Ended(key, answer, time_ms))
-        self._tell(key, answer, time_ms)
+            self._note(Ended(key, response, time_ms))
+        self._tell(key, response, time_ms)
 
     def _next_arrival(self) -> tuple[StepId, Sent] | None:
         """Return the earliest awaited event and its wait, unless a timer was due before it."""
@@ -487,20 +496,20 @@ class Saga:
         self._note(Received(key, sent.id, time_ms))
         self._tell(key, self._arrival(sent), time_ms)
 
-    # What the engine and the log answer.
+    # Inputs from the engine and the log.
 
     def _answered(self, event: StepAnswered) -> None:
-        step, work = self._at_work(event, Call, Stop)
+        step, operation_state = self._at_work(event, Call, Stop)
         if event.operation is Operation.COMPENSATION and isinstance(event.answer, DeclaredError):
             raise self._refuse(event)
-        work.out = None
+        operation_state.out = None
         self._clock_ms = max(self._clock_ms, event.clock_ms)
-        if not step.undone:  # else a person waits for its compensation no more
+        if not step.undone:  # otherwise an operator has skipped its compensation
             self._take(step, event)
         is_forward = self.phase is Phase.FORWARD
         if event.is_final and is_forward and holds_cancellation_back(self.course, step):
             assert isinstance(event.answer, StepFailure)
-            self._park(f"{step.started.name} would be repeated for ever: {event.answer.message}")
+            self._park(f"{step.started.name} would be retried indefinitely: {event.answer.message}")
         self._go_on()
 
     def _take(self, step: Step, event: StepAnswered) -> None:
@@ -522,24 +531,26 @@ class Saga:
                 step.unsure = True
 
     def _park_if_hopeless(self, step: Step, failure: StepFailure) -> None:
-        most = step.started.kind.compensation_attempts
-        if step.undo is not None and most and step.undo.counted >= most:
-            told = ": ".join(filter(None, (failure.error, failure.message)))
-            reason = f"the compensation of {step.started.name} failed {most} times, last: {told}"
+        limit = step.started.kind.compensation_attempts
+        if step.undo is not None and limit and step.undo.counted >= limit:
+            last_error = ": ".join(filter(None, (failure.error, failure.message)))
+            reason = (
+                f"the compensation of {step.started.name} failed {limit} times, last: {last_error}"
+            )
             self._note(Parked(reason, step.id))
 
     def _not_now(self, event: NotNow) -> None:
-        """As after a crash it is called again, and the first call may have taken effect."""
-        step, work = self._at_work(event, Call, Stop)
-        work.out = None
-        work.failures += 1
+        """Schedule another call. As after a crash, the first call may have taken effect."""
+        step, operation_state = self._at_work(event, Call, Stop)
+        operation_state.out = None
+        operation_state.failures += 1
         step.unsure |= event.operation is Operation.STEP
         self._go_on()
 
     def _closed(self, event: Closed) -> None:
-        step, work = self._at_work(event, Close)
-        work.out = None
-        work.closed = True
+        step, operation_state = self._at_work(event, Close)
+        operation_state.out = None
+        operation_state.closed = True
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if event.operation is Operation.STEP:
             step.result = event.result
@@ -569,11 +580,11 @@ class Saga:
 
     def _at_work(self, event: StepAnswered | NotNow | Closed, *actions: type) -> tuple[Step, Work]:
         step = self.course.steps.get(event.step)
-        work = None if step is None else step.of(event.operation)
-        if step is None or work is None or not isinstance(work.out, actions):
+        operation_state = None if step is None else step.of(event.operation)
+        if step is None or operation_state is None or not isinstance(operation_state.out, actions):
             raise self._refuse(event)
         self.course.step(event.step)
-        return step, work
+        return step, operation_state
 
     def _due(self, event: Due) -> None:
         self._clock_ms = max(self._clock_ms, event.clock_ms)
@@ -585,7 +596,7 @@ class Saga:
         self._go_on()
 
     def _fire_up_to(self, sleep: StepId) -> None:
-        """Queue a timer behind those that were due before it: overdue alarms ring in any order."""
+        """Queue a timer behind those due earlier, since overdue timers fire in any order."""
         due_ms = self._timers.open[sleep].due_ms
         earlier = [key for key, ms in self._alarms.items() if ms < due_ms and key != DEADLINE]
         for key in sorted(earlier, key=self._alarms.__getitem__):
@@ -595,53 +606,55 @@ class Saga:
         self._ready[sleep] = Woken()
 
     def _stands(self, event: EntryStands) -> None:
-        ours = event.entry.token == self._token
+        is_own = event.entry.token == self._token
         if event.number > self._number or (
-            ours and event.number == self._number and not self._sent
+            is_own and event.number == self._number and not self._sent
         ):
             raise self._refuse(event)
         if event.number < self._number:
-            return  # read once more
+            return  # already seen
         self._number += 1
         self._read_times(event.entry)
-        sent, self._sent = self._sent, ()
-        if ours:
+        appended, self._sent = self._sent, ()
+        if is_own:
             self._confirm(event.entry)
         elif self._is_overtaken_by(event.entry):
             self._leave()
         else:
-            self._pending[:0] = [each for each in sent if not isinstance(each, Done)]
-            for each in event.entry.events:
-                self._hear(each)
+            self._pending[:0] = [
+                journal_event for journal_event in appended if not isinstance(journal_event, Done)
+            ]
+            for journal_event in event.entry.events:
+                self._hear(journal_event)
         if self.phase in (Phase.FORWARD, Phase.BACKWARD):
             self._go_on()
 
     def _is_overtaken_by(self, entry: Entry) -> bool:
-        """Somebody else's entry: another owner's, or a person's, which is read."""
+        """Return whether another writer's entry means that this owner must release the saga."""
         if any(isinstance(event, Owner) for event in entry.events):
             return True
         return not self._owns and not _is_message(entry)
 
     def _stands_parked(self, event: EntryStands) -> None:
-        """Leave once it stands why; or when somebody else writes, who will see for himself."""
+        """Release the saga once the park is durable, or once another writer has taken charge."""
         if event.number < self._number:
             return
         self._number += 1
-        sent, self._sent = self._sent, ()
-        if _is_message(event.entry):  # its sender does not look why the saga stands still
-            self._pending[:0] = sent
+        appended, self._sent = self._sent, ()
+        if _is_message(event.entry):  # an event's sender does not check whether the saga is parked
+            self._pending[:0] = appended
         if self._pending and (event.entry.token == self._token or _is_message(event.entry)):
             self._write()
         else:
             self._leave(self.course.parked)
 
     def _confirm(self, entry: Entry) -> None:
-        """Our entry stands: what it says may begin now."""
+        """Handle a durable entry of this owner: the operations that it starts may now run."""
         self._stood += len(entry.events)
         for event in entry.events:
             match event:
                 case Ended():
-                    pass  # the saga function knows
+                    pass  # already delivered to the saga function
                 case Owner():
                     self._owns = True
                 case Started(step, attempt=attempt):
@@ -660,19 +673,19 @@ class Saga:
                     self._do(Tell(event))
 
     def _hear(self, event: JournalEvent) -> None:
-        """Take an event that the saga function has no part in; people write some of them."""
+        """Apply a durable event that does not involve the saga function, such as an operator's."""
         self.course.apply(event, standing=True)
         match event:
             case Skipped(step) if self.course.skipped and self.course.skipped[-1] is event:
                 self._stop_compensating(self.course.step(step))
                 if self.phase is Phase.FORWARD:
-                    # What was skipped stays, so the saga cannot complete as if nothing had been.
+                    # The skipped step's effect remains, so the saga must not complete normally.
                     self._go_back(Cause("Skipped", f"{event.by}: {event.reason}"))
             case CancelRequested() if self.phase is Phase.FORWARD:
                 pivot = self.course.pivot
                 if pivot is None or not pivot.work.stands:
                     self._go_back(_cancelled(event))
-            case Compensating() if self.phase is Phase.FORWARD:  # a person had it go back
+            case Compensating() if self.phase is Phase.FORWARD:  # requested by an operator
                 self._turn_back()
 
     def _stop_compensating(self, step: Step) -> None:
@@ -690,17 +703,17 @@ class Saga:
     def _nothing(self, event: Event) -> None:
         pass
 
-    # What follows.
+    # Deriving the next actions.
 
     def _go_on(self) -> None:
-        """Do all that follows from what is known by now."""
+        """Make all progress that the current state allows."""
         while self.phase is Phase.FORWARD:
             if self._replies:
                 key, reply = self._replies.popleft()
                 self._tell(key, reply, self._time_ms)
             elif self._held_pivots and self._outcome is None and not self._has_overdue_timeout():
-                asked = self._held_pivots.pop(next(iter(self._held_pivots)))
-                self._ask_step(asked, [asked])
+                command = self._held_pivots.pop(next(iter(self._held_pivots)))
+                self._ask_step(command, [command])
             elif self._history:
                 self._replay()
             elif self._outcome is None and self._must_time_out():
@@ -723,7 +736,7 @@ class Saga:
             self._write()
 
     def _judge(self, outcome: Outcome) -> None:
-        """The saga function has ended: does the saga go back?"""
+        """Compensate or park the saga if its function ended with a failure."""
         cause = outcome.cause if isinstance(outcome, Raised) else self._unheard
         if cause is None or self.course.is_in_pivot:
             return
@@ -757,12 +770,14 @@ class Saga:
         return not (timely and (may_await or timely.intersection(self._awaited.values())))
 
     def _look_at_the_deadline(self) -> None:
-        """A saga that takes too long goes back; past its pivot that is only told."""
+        """Cancel the saga at its deadline. Past the pivot, the request is only recorded."""
         if self.phase is Phase.FORWARD:
             self._deadline_ms = None
-            steps = [each.started.name for each in self.course.open.values() if not each.has_ended]
-            left = f", and {', '.join(dict.fromkeys(steps))} had not ended" if steps else ""
-            request = CancelRequested(DEADLINE, f"it took longer than {self._timeout:.10g} s{left}")
+            steps = [step.started.name for step in self.course.open.values() if not step.has_ended]
+            unfinished = f", and {', '.join(dict.fromkeys(steps))} had not ended" if steps else ""
+            request = CancelRequested(
+                DEADLINE, f"it took longer than {self._timeout:.10g} s{unfinished}"
+            )
             self._note(request)
             if not self.course.is_past_pivot:
                 self._go_back(_cancelled(request))
@@ -772,13 +787,13 @@ class Saga:
         self._note(Compensating(cause))
 
     def _turn_back(self) -> None:
-        """The saga function is not run any more, and what it has just asked for never starts."""
+        """Stop running the saga function, and withdraw the steps whose start is still buffered."""
         self.phase = Phase.BACKWARD
         for event in self._pending:
             if isinstance(event, Started):
                 self.course.withdraw(event.step)
                 self._stood += 1
-        self._pending = [each for each in self._pending if not isinstance(each, Started)]
+        self._pending = [pending for pending in self._pending if not isinstance(pending, Started)]
         for step in self.course.open.values():
             step.close_after = None
         self._child_stops.forget_positions()
@@ -793,13 +808,13 @@ class Saga:
     def _park(self, reason: str) -> None:
         self._history.clear()
         if self._was_parked == reason and not self._owns:
-            return self._leave(reason)  # as it was: no need to say so again
+            return self._leave(reason)  # the journal already records this reason
         self._note(Parked(reason))
         self.phase = Phase.PARKED
         return None
 
     def _work(self) -> None:
-        """Ask for whatever is to be done next and is not being done."""
+        """Emit the actions that are due and not yet in flight."""
         if self._sleeps and self.phase is Phase.FORWARD:
             self._save_timers()
             for sleep, due_ms in self._sleeps.items():
@@ -825,66 +840,68 @@ class Saga:
             self._do(StopChild(link))
 
     def _say_what_is_waited_for(self) -> None:
-        """For people, who see the journal alone; not for a sleep that is nearly over."""
+        """Record for operators what the function waits for, unless it is only a short sleep."""
         due = [due_ms for sleep, due_ms in self._alarms.items() if sleep != DEADLINE]
-        resting = Resting(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
+        idle = Resting(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
         time_ms = max(self._time_ms, self._clock_ms)
-        is_long = bool(resting.events) or (due and min(due) - time_ms >= REST_MS_MIN)
-        if is_long and resting != self.course.resting:
-            self._note(resting)
+        is_long = bool(idle.events) or (due and min(due) - time_ms >= REST_MS_MIN)
+        if is_long and idle != self.course.resting:
+            self._note(idle)
 
     def _work_on(self, step: Step) -> None:
-        move, answer = next_move(self.course, step)
-        if move is Move.WAIT or waits_for_children(self.course, step, move, answer):
+        action, response = next_move(self.course, step)
+        if action is Move.WAIT or waits_for_children(self.course, step, action, response):
             return
-        undoes = step.undo is not None
-        operation = Operation.COMPENSATION if undoes else Operation.STEP
-        work = step.undo or step.work
-        match move:
+        is_compensating = step.undo is not None
+        operation = Operation.COMPENSATION if is_compensating else Operation.STEP
+        operation_state = step.undo or step.work
+        match action:
             case Move.CALL:
-                self._call(step, operation, work)
+                self._call(step, operation, operation_state)
             case Move.END if self.phase is Phase.BACKWARD:
                 self._note(CompensationEnded(step.id, needed=False))
-            case Move.END if answer is not None:
-                self._ready[step.id] = answer
+            case Move.END if response is not None:
+                self._ready[step.id] = response
             case Move.CLOSE:
-                self._close(step, operation, work)
+                self._close(step, operation, operation_state)
             case Move.RETRY:
                 self._note(Retried(step.id, operation))
             case Move.STOP:
-                work.out = Stop(step.id)
-                self._do(work.out)
+                operation_state.out = Stop(step.id)
+                self._do(operation_state.out)
             case Move.COMPENSATE:
-                told = None if self.phase is Phase.BACKWARD else answer
-                self._note(CompensationStarted(step.id, step.result, answer=told))
+                outcome = None if self.phase is Phase.BACKWARD else response
+                self._note(CompensationStarted(step.id, step.result, answer=outcome))
 
-    def _call(self, step: Step, operation: Operation, work: Work) -> None:
-        work.called = True
+    def _call(self, step: Step, operation: Operation, operation_state: Work) -> None:
+        operation_state.called = True
         result = step.result if operation is Operation.COMPENSATION else None
-        work.out = Call(step.started, operation, work.attempt, result, work.failures)
-        self._do(work.out)
+        operation_state.out = Call(
+            step.started, operation, operation_state.attempt, result, operation_state.failures
+        )
+        self._do(operation_state.out)
 
-    def _close(self, step: Step, operation: Operation, work: Work) -> None:
-        """Close once all that led to it stands: a successor would want to call what is closed."""
+    def _close(self, step: Step, operation: Operation, operation_state: Work) -> None:
+        """Fence a step once the reason is durable; otherwise a new owner would call it again."""
         if step.close_after is None:
             step.close_after = self._noted
         if self._stood >= step.close_after:
             step.close_after = None
-            work.out = Close(step.started, operation, work.attempt)
-            self._do(work.out)
+            operation_state.out = Close(step.started, operation, operation_state.attempt)
+            self._do(operation_state.out)
         else:
-            self.course.step(step.id)  # to be looked at again
+            self.course.step(step.id)  # keep it dirty
 
-    # Writing.
+    # Writing the journal.
 
     def _note(self, event: JournalEvent) -> None:
-        """What happened, or is to begin: it stands with the next append."""
+        """Apply an event and buffer it for the next append."""
         self.course.apply(event, standing=False)
         self._pending.append(event)
         self._noted += 1
 
     def _write(self) -> None:
-        """Append all that is ready, one append at a time, as far as an entry holds it."""
+        """Append as many buffered events as fit in an entry, unless an append is in flight."""
         if self._sent:
             return
         events = self._pending[:EVENTS_MAX]
@@ -897,7 +914,7 @@ class Saga:
             self._do(Append(self._number, self._sent))
 
     def _done(self) -> Done | None:
-        """The end, once nothing is left to be done."""
+        """Return the saga's final event if no work remains, or None."""
         if self.phase is Phase.FORWARD and isinstance(self._outcome, Returned):
             if not self.course.open and self._unheard is None:
                 return Done(State.COMPLETED, self._outcome.value)
@@ -923,7 +940,7 @@ _OF_THE_FUNCTION = (Started, Ended, Slept, Version, Awaited, Received)
 
 
 def _is_message(entry: Entry) -> bool:
-    """It is nobody's who runs the saga, or wants it to go another way."""
+    """Return whether the entry only sends events, and so comes from no owner or operator."""
     return all(isinstance(event, Sent) for event in entry.events)
 
 
@@ -947,12 +964,12 @@ def _shown(event: JournalEvent) -> str:
     match event:
         case Started():
             return _call(event)
-        case Ended(step, answer):
-            return f"{type(answer).__name__} of step {step}"
+        case Ended(step, response):
+            return f"{type(response).__name__} of step {step}"
         case Slept(sleep):
             return f"the end of sleep {sleep}"
         case Version(_, name):
-            return f"the question for version {name!r}"
+            return f"the version check {name!r}"
         case Awaited(_, name):
             return f"the wait for event {name}"
         case Received(_, (name, _)):
@@ -964,7 +981,7 @@ _S = Saga
 
 RULES: dict[tuple[Phase, type], Callable[..., None]] = {
     (Phase.NEW, Opened): _S._opened,
-    # While the saga function runs nothing else is taken: its turn must be known first.
+    # No other input is accepted until the activation has ended.
     (Phase.TURNING, Turned): _S._turned,
     (Phase.TURNING, Unfit): _S._unfit,
     (Phase.FORWARD, StepAnswered): _S._answered,
@@ -975,7 +992,7 @@ RULES: dict[tuple[Phase, type], Callable[..., None]] = {
     (Phase.FORWARD, Due): _S._due,
     (Phase.FORWARD, EntryStands): _S._stands,
     (Phase.FORWARD, Gone): _S._gone,
-    # Turned is absent: a saga that goes back never runs its function again.
+    # ActivationCompleted is absent: a compensating saga never runs its function again.
     (Phase.BACKWARD, StepAnswered): _S._answered,
     (Phase.BACKWARD, NotNow): _S._not_now,
     (Phase.BACKWARD, Closed): _S._closed,
@@ -993,7 +1010,7 @@ RULES: dict[tuple[Phase, type], Callable[..., None]] = {
     (Phase.PARKED, EntryStands): _S._stands_parked,
     (Phase.PARKED, Gone): _S._gone,
 }
-"""Every legal pair. Whoever has left, or has told the end, takes any answer that comes late."""
+"""The handler of every legal pair of phase and input. The final phases ignore late inputs."""
 
 for _phase in (Phase.ENDED, Phase.LEFT):
     RULES |= {

@@ -1,8 +1,8 @@
-"""Exceptions <-> what the journal keeps of them.
+"""Encode exceptions for the journal, and decode them.
 
-A step's declared errors come back as themselves, also in another process, since the step names
-their classes. Of any other exception the journal keeps the name of its class and its text, and no
-class is looked up by that name.
+A step's declared errors are reconstructed as their own class, even in another process, because the
+step lists the classes. For any other exception the journal stores the class name and the message,
+and no class is looked up by that name.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ from syncpoint.saga.model import Cause, StepFailure
 from syncpoint.saga.values import VALUE_BYTES_MAX
 
 INDEFINITE = (TimeoutError, ConnectionError, TransactionError)
-"""Whoever gets one of these from a step cannot tell whether it happened.
+"""Exceptions that leave it unknown whether a step took effect.
 
-Only `SagaCompensated` is certain, as the saga of that id has ended so for good, and `LockNotTaken`.
+Two subclasses are definite: `SagaCompensated`, which is final for its saga id, and `LockTimeout`.
 """
 
 _decoder = msgspec.json.Decoder(Kept)
 
 
 class Declared:
-    """The exceptions that are definite answers of one step."""
+    """Codec for the exceptions that one step declares in `errors`."""
 
     def __init__(self, classes: Iterable[type[Exception]], step: str) -> None:
-        """Raises `ConfigurationError` for what cannot be a definite answer."""
+        """Raise `ConfigurationError` for a class that leaves the step's effect unknown."""
         self.classes = tuple(classes)
-        for each in self.classes:
-            if not (isinstance(each, type) and issubclass(each, Exception)):
-                raise ConfigurationError(f"errors of {step}: {each!r} is no class of exceptions")
-            if _is_indefinite(each):
+        for cls in self.classes:
+            if not (isinstance(cls, type) and issubclass(cls, Exception)):
+                raise ConfigurationError(f"errors of {step}: {cls!r} is not an exception class")
+            if _is_indefinite(cls):
                 raise ConfigurationError(
-                    f"errors of {step}: after {each.__name__} it is not known whether the step "
+                    f"errors of {step}: after {cls.__name__} it is not known whether the step "
                     "happened, perhaps at an earlier attempt. Declare exceptions that say that it "
                     "did not; after any other the step is compensated"
                 )
 
     def encode(self, error: Exception) -> bytes:
-        """What the journal keeps of it; if it is too large or cannot be made again, its text."""
+        """Encode an exception; only its message if it is too large or cannot be reconstructed."""
         data = msgspec.json.encode(take_apart(error))
         if len(data) <= VALUE_BYTES_MAX and isinstance(self.decode(data), type(error)):
             return data
@@ -56,40 +56,46 @@ class Declared:
         return msgspec.json.encode(Kept(type(error).__name__, [text], {}))
 
     def decode(self, data: bytes) -> Exception:
-        """The exception, of its own class, with its arguments and attributes.
+        """Reconstruct an exception with its class, arguments and attributes.
 
-        `StepFailed` if no class of that name is declared any more, or if it cannot be made again.
+        Return `StepFailed` instead if the class is no longer declared or reconstruction fails.
         """
-        kept = _decoder.decode(data)
-        kind = next((each for each in _family(self.classes) if each.__name__ == kept.error), None)
+        payload = _decoder.decode(data)
+        kind = next((cls for cls in _family(self.classes) if cls.__name__ == payload.error), None)
         try:
             if kind is not None:
-                return make_again(kind, kept)
-        except Exception:  # its own code says no
+                return make_again(kind, payload)
+        except Exception:  # the exception's own code may raise
             pass
-        return StepFailed(kept.error, kept.text)
+        return StepFailed(payload.error, payload.text)
 
 
 def _is_indefinite(kind: type[Exception]) -> bool:
     if issubclass(kind, SagaCompensated | LockNotTaken):
         return False
-    return any(issubclass(one, kind) or issubclass(kind, one) for one in INDEFINITE)
+    return any(
+        issubclass(indefinite, kind) or issubclass(kind, indefinite) for indefinite in INDEFINITE
+    )
 
 
 def read_declared(data: bytes) -> str:
-    """The name and the text of what `Declared.encode` was given, without its class."""
-    kept = _decoder.decode(data)
-    return ": ".join([kept.error, *([kept.text] if kept.args else [])])
+    """Format an encoded declared error as name and message, without needing its class."""
+    payload = _decoder.decode(data)
+    return ": ".join([payload.error, *([payload.text] if payload.args else [])])
 
 
 def failure_of(error: BaseException) -> StepFailure:
-    """What the journal keeps of an exception that its step does not declare."""
+    """Convert an undeclared exception to its journal form."""
     error = _alone(error)
     return StepFailure(type(error).__name__, text_of(error))
 
 
 def cause_of(error: BaseException, declaring: Iterable[tuple[str, Declared]]) -> Cause:
-    """Why a saga goes back whose function raised `error`; `declaring` are steps it has called."""
+    """Convert a saga function's exception to a compensation cause.
+
+    `declaring` holds the names and codecs of the steps that have raised declared errors in this
+    run.
+    """
     error = _alone(error)
     if isinstance(error, StepFailed):
         return Cause(error.error, error.message)
@@ -100,13 +106,13 @@ def cause_of(error: BaseException, declaring: Iterable[tuple[str, Declared]]) ->
 
 
 def _alone(error: BaseException) -> BaseException:
-    """The only exception of a group, as a `TaskGroup` of which one task failed raises it."""
+    """Unwrap exception groups with a single member, as `TaskGroup` raises when one task fails."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
 def _family(classes: Sequence[type[Exception]]) -> Iterator[type[Exception]]:
-    for each in classes:
-        yield each
-        yield from _family(each.__subclasses__())
+    for cls in classes:
+        yield cls
+        yield from _family(cls.__subclasses__())

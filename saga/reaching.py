@@ -54,7 +54,7 @@ _LIBRARIES = tuple({path for name, path in sysconfig.get_paths().items() if name
 
 
 class _Lent(threading.local):
-    """The event loop of the saga function that a thread of a pool works for."""
+    """The event loop of the saga function for which a pool thread is working."""
 
     loop: Any = None
 
@@ -106,22 +106,22 @@ def _saga_loop() -> Any:
     return loop if _checked_events and getattr(loop, "saga_function", None) is not None else None
 
 
-def _guarded(shown_as: str, function: Callable[..., Any]) -> Callable[..., Any]:
+def _guarded(display_name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **options: Any) -> Any:
         loop = _saga_loop()
         if loop is not None:
-            _refuse(loop, shown_as)
+            _refuse(loop, display_name)
         return function(*args, **options)
 
     async def call_later(*args: Any, **options: Any) -> Any:
         return await call(*args, **options)
 
-    # A mock of a library asks which of its functions are coroutine functions.
+    # Mocks of a library inspect which of its functions are coroutine functions.
     return call_later if iscoroutinefunction(function) else call
 
 
 def _lending(submit: Callable[..., Any]) -> Callable[..., Any]:
-    """What a saga function has a pool of threads do is its own doing."""
+    """Wrap `ThreadPoolExecutor.submit` to attribute the submitted work to the saga function."""
 
     def call(pool: Any, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         loop = _saga_loop()
@@ -149,38 +149,41 @@ def _is_allowed(event: str, target: Any) -> bool:
 
 
 def _inside() -> list[FrameType]:
-    """The frames of the saga function, and of all that it has called."""
+    """Return the frames of the saga function and of everything that it has called."""
     return list(
         takewhile(lambda frame: frame.f_globals.get("__name__") != "syncpoint.saga.loop", frames())
     )
 
 
-def _is_on_the_way(inside: list[FrameType]) -> bool:
+def _is_on_the_way(stack: list[FrameType]) -> bool:
     return is_collecting() or any(
-        f"{each.f_globals.get('__name__')}.".startswith(_ON_THE_WAY) for each in inside
+        f"{frame.f_globals.get('__name__')}.".startswith(_ON_THE_WAY) for frame in stack
     )
 
 
-def _refuse(loop: Any, what: str) -> None:
-    """Raise `ConfigurationError` naming the call and its place, unless it is not the function's."""
-    inside = _inside()
-    if _is_on_the_way(inside):
+def _refuse(loop: Any, operation: str) -> None:
+    """Raise `ConfigurationError` naming the call and its location, unless the I/O is exempt."""
+    stack = _inside()
+    if _is_on_the_way(stack):
         return
-    called, place = what, ""
-    own = [package_of(each) for each in inside if package_of(each) not in _BETWEEN][-1:]
-    for frame in inside:
-        if package_of(frame) in own or not _is_library(frame):
-            place = f" at {shown(frame)}"
+    called, location = operation, ""
+    saga_package = [package_of(caller) for caller in stack if package_of(caller) not in _BETWEEN][
+        -1:
+    ]
+    for frame in stack:
+        if package_of(frame) in saga_package or not _is_library(frame):
+            location = f" at {shown(frame)}"
             break
         if package_of(frame) not in _BETWEEN:
             called = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
     loop.reached_out = loop.reached_out or (
-        f"{loop.saga_function} called {called}(){place}, outside of a step. A saga function runs "
+        f"{loop.saga_function} called {called}(){location}, outside of a step. A saga "
+        "function runs "
         "again after a crash, and would do it again: call it in a function with @sagas.step, which "
         "is harmless=True if there is nothing to undo"
     )
     if _lent.loop is not None and loop.is_dropped:
-        return  # a pool works on behind the function's end, and nobody would hear of it
+        return  # a pool thread outlived the function, so nothing would see the error
     raise ConfigurationError(loop.reached_out)
 
 

@@ -1,8 +1,8 @@
-"""What a saga function must not call, since a replay would get another answer: found by its names.
+"""Scan a saga function's bytecode for calls that are not deterministic.
 
-Only the function's own code is looked at, and what it names directly, as `time.time()`, wherever
-the name was imported. What it calls elsewhere is seen by `saga.reaching` if it reaches outside;
-every replay is compared with the journal, and shows the rest.
+Only names that the function's own code references directly are checked, such as `time.time`,
+however they were imported. `io_detection` catches I/O in the functions that it calls, and comparing
+each replay with the journal reveals the rest.
 """
 
 from __future__ import annotations
@@ -44,72 +44,82 @@ _BY_OWN = {
         *(socket.socket, socket.create_connection, threading.Thread),
     ),
 }
-_INSTEAD = {function: own for own, functions in _BY_OWN.items() for function in functions}
+_INSTEAD = {
+    function: replacement for replacement, functions in _BY_OWN.items() for function in functions
+}
 
 _VARIABLE = re.compile("(LOAD|STORE)_(?:FAST|DEREF|GLOBAL)")
-"""In the names of the instructions that use a variable."""
+"""Matches the names of the instructions that access a variable."""
 
 
-def refuse_what_cannot_be_repeated(function: Callable[..., Any], shown: str) -> None:
-    """Raise `ConfigurationError` naming the first such call in the function, and what to use."""
+def refuse_what_cannot_be_repeated(function: Callable[..., Any], display_name: str) -> None:
+    """Raise `ConfigurationError` naming the first nondeterministic call and its replacement."""
     code = getattr(function, "__code__", None)
     if code is None:
         return
     names = {**vars(builtins), **function.__globals__, **_names_around(function)}
-    named = list(_named(code, names))
-    outside = clients.Clients()  # only now, since what the function imports is loaded
-    for path, value in named:
-        if outside.has(value):
+    references = list(_named(code, names))
+    loaded_clients = clients.Clients()  # after the scan, which loads the function's own imports
+    for path, value in references:
+        if loaded_clients.has(value):
             raise ConfigurationError(
-                f"{shown} uses {path}, which belongs in a step: the function runs again after a "
+                f"{display_name} uses {path}, which belongs in a step: the function runs "
+                "again after a "
                 "crash, and would do it again. Call it in a function with @sagas.step, which is "
                 "harmless=True if there is nothing to undo"
             )
-        own = _INSTEAD.get(value) if callable(value) and _is_hashable(value) else None
-        if own is not None:
+        replacement = _INSTEAD.get(value) if callable(value) and _is_hashable(value) else None
+        if replacement is not None:
             raise ConfigurationError(
-                f"{shown} uses {path}, which answers differently when the function runs again "
-                f"after a crash: use {own}"
+                f"{display_name} uses {path}, which returns a different result when the "
+                "function runs "
+                f"again after a crash: use {replacement}"
             )
 
 
 def _names_around(function: Callable[..., Any]) -> dict[str, Any]:
-    """What it uses of the function in which it is defined, as far as that is known by now."""
+    """Return the function's closure variables that already have a value."""
     names = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # it gets its value further down
+        with suppress(ValueError):  # not assigned yet
             names[name] = cell.cell_contents
     return names
 
 
-def _named(code: CodeType, around: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Every dotted name that the code uses, with its value if that is known; functions inside too.
+def _named(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield each dotted name that the code or its nested functions use, with its value if known.
 
-    `around` are the names that it finds around it. What it imports itself is known as well.
+    `enclosing` holds the names of the outer scopes. Imports within the code are followed too.
     """
-    names = {**around, **dict.fromkeys((*code.co_varnames, *code.co_cellvars))}
+    names = {**enclosing, **dict.fromkeys((*code.co_varnames, *code.co_cellvars))}
     path, value, module = "", None, None
-    for each in dis.get_instructions(code):
-        variables = _VARIABLE.findall(each.opname)
+    for instruction in dis.get_instructions(code):
+        variables = _VARIABLE.findall(instruction.opname)
         if variables:
             # From Python 3.13 on one instruction may store or load two of them.
-            own = each.argval if isinstance(each.argval, tuple) else (each.argval,)
-            for verb, path in zip(variables, own, strict=True):
-                if verb == "STORE":
+            operands = (
+                instruction.argval
+                if isinstance(instruction.argval, tuple)
+                else (instruction.argval,)
+            )
+            for access, path in zip(variables, operands, strict=True):
+                if access == "STORE":
                     names[path], value = value, None
                 else:
                     value = names.get(path)
                     yield path, value
-        elif each.opname == "IMPORT_NAME":
-            clients.load(each.argval)
-            module = sys.modules.get(each.argval)
-            value = sys.modules.get(each.argval.partition(".")[0])
-        elif each.opname == "IMPORT_FROM":
-            value = getattr(module, each.argval, None)
-        elif each.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(value, ModuleType | type):
-            path, value = f"{path}.{each.argval}", getattr(value, each.argval, None)
+        elif instruction.opname == "IMPORT_NAME":
+            clients.load(instruction.argval)
+            module = sys.modules.get(instruction.argval)
+            value = sys.modules.get(instruction.argval.partition(".")[0])
+        elif instruction.opname == "IMPORT_FROM":
+            value = getattr(module, instruction.argval, None)
+        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(
+            value, ModuleType | type
+        ):
+            path, value = f"{path}.{instruction.argval}", getattr(value, instruction.argval, None)
             yield path, value
-        elif each.opname != "EXTENDED_ARG":  # which belongs to the next one
+        elif instruction.opname != "EXTENDED_ARG":  # a prefix of the next instruction
             value = None
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

@@ -1,8 +1,8 @@
-"""One saga function being run, live or at replay: it asks, and gets one answer after another.
+"""Execute one saga function, live or in replay.
 
-`begin` and `answer` run its tasks until all of them wait, and return what they asked for meanwhile,
-in order. That depends on the arguments, the run's id, the answers, their order and their clocks,
-and on nothing else; so a journal of answers brings another process to where this one was.
+`start` and `resume` run the function's tasks until all of them wait, and return the commands that
+they issued, in order. Those depend only on the arguments, the run's id, and the responses with
+their order and times. Replaying a journal therefore brings another process to the same state.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ logger = logging.getLogger("syncpoint.sagas")
 
 
 class Function(Protocol):
-    """A saga function as it was defined."""
+    """The parts of `SagaFunction` that the runner uses."""
 
     shown: str
     is_coroutine: bool
@@ -79,7 +79,7 @@ class Function(Protocol):
 
 
 class Called(Protocol):
-    """A step as it was defined."""
+    """The parts of `StepFunction` that the runner uses."""
 
     name: str
     kind: Kind
@@ -91,7 +91,7 @@ class Called(Protocol):
 
 
 class Run(Loop):
-    """The function's event loop, and the face to who answers. Nothing here knows the log."""
+    """The event loop of one saga function, driven by responses. It does not access the log."""
 
     def __init__(
         self, saga: Function, arguments: bytes, run: str, context: SagaContext | None = None
@@ -99,15 +99,15 @@ class Run(Loop):
         seed = int.from_bytes(blake2b(run.encode(), digest_size=7).digest())
         super().__init__(saga.shown, seed)
         self.outcome: Outcome | None = None
-        """How the function ended. From then on it waits for nothing that it asked for."""
+        """The function's outcome, once it has ended and none of its commands is outstanding."""
         self.thread: Thread | None = None
-        """Where an ordinary function runs; None for a coroutine function."""
+        """The thread of a synchronous function; None for a coroutine function."""
         self.may_run_short = False
-        """Whether it can be run again later if something is short."""
+        """Treat a resource shortage in the function as temporary, rather than as its outcome."""
         self.forgotten = ""
-        """What it called without `await`, and where."""
+        """Describes the first call without `await`, with its location."""
         self.handed_out = unawaited.HandedOut()
-        """The steps that it called, of which a variable may keep one that is never awaited."""
+        """The step calls made, to detect one that is stored in a variable and never awaited."""
         self._saga = saga
         self._arguments = arguments
         self._run = run
@@ -122,14 +122,17 @@ class Run(Loop):
         self._has_warned = False
         self._too_new: RecordedByNewerCode | None = None
 
-    # For the engine.
+    # Used by the engine.
 
     def begin(self, clock_ms: int) -> list[Asked]:
-        """Call the function, at that time in milliseconds since the epoch.
+        """Start the function at `clock_ms` and return the commands of its first activation.
 
-        Raises `TransactionError` if its arguments do not fit its annotations any more, and, as
-        `answer` does, if it reaches outside of its steps. Both raise `RunsShort` for want of a
-        thread, or of something else that comes back; then this run is of no use any more.
+        If a temporary shortage of threads or other resources is raised here or in `resume`, this
+        runner can no longer be used.
+
+        Raises:
+            TransactionError: The arguments no longer match the annotations, or the function
+                performed I/O outside a step.
         """
         reaching.watch()
         function = self._saga.bind(self._arguments)
@@ -141,32 +144,37 @@ class Run(Loop):
         self._main = self.create_task(function(), name=self.saga_function, context=context)
         return self._turn()
 
-    def answer(self, key: StepId, answer: Answer, clock_ms: int) -> list[Asked]:
-        """Deliver one answer, given at that time. Raises `ProtocolError` if nobody waits for it."""
+    def answer(self, key: StepId, response: Answer, clock_ms: int) -> list[Asked]:
+        """Deliver one response at `clock_ms` and return the new commands.
+
+        Raises:
+            ProtocolError: The function does not wait for `key`.
+            TransactionError: The function performed I/O outside a step.
+        """
         self.clock_ms = max(self.clock_ms, clock_ms)
-        if isinstance(answer, Woken):
-            known = self.wake(key, is_early=answer.is_early)
-        elif isinstance(answer, Arrived):
+        if isinstance(response, Woken):
+            is_awaited = self.wake(key, is_early=response.is_early)
+        elif isinstance(response, Arrived):
             listener = self._listening.pop(key, None)
-            known = listener is not None
+            is_awaited = listener is not None
             if listener is not None:
-                listener.set_result(answer)
+                listener.set_result(response)
         else:
             waiter = self._waiting.pop(key, None)
-            known = waiter is not None
+            is_awaited = waiter is not None
             if waiter is not None:
-                waiter.end(answer)
-        if not known:
+                waiter.end(response)
+        if not is_awaited:
             raise ProtocolError(
-                f"{self.saga_function} does not wait for {key}, which was answered {answer}"
+                f"{self.saga_function} does not wait for {key}, which was answered {response}"
             )
-        if isinstance(answer, VersionIs):
+        if isinstance(response, VersionIs):
             self.is_held = False
             self.go_on_first()
         return self._turn()
 
     def drop(self) -> None:
-        """Forget the run where it stands; a run whose outcome is known has done it by itself."""
+        """Abandon the execution. This happens automatically once the outcome is known."""
         self._waiting.clear()
         self._listening.clear()
         super().drop()
@@ -178,19 +186,19 @@ class Run(Loop):
             self.outcome = self._look()
         except ConfigurationError as error:
             self.outcome = Raised(cause_of(error, ()))
-        except SystemExit:  # leaves the loop although its task has kept it
+        except SystemExit:  # escapes the loop, although its task has also stored it
             return self._turn()
-        asked, self.asked = self.asked, []
+        commands, self.asked = self.asked, []
         if self.outcome is not None or self.reached_out or self._too_new:
             self.drop()
         if self._too_new is not None:  # even if the function has caught it
             raise self._too_new
-        if self.reached_out:  # whatever the function has made of the exception
+        if self.reached_out:  # even if the function has caught the exception
             raise TransactionError(self.reached_out)
-        return asked
+        return commands
 
     def _look(self) -> Outcome | None:
-        """How the function ended, if it has and nobody has to be waited for."""
+        """Return the function's outcome if it has ended and no step is outstanding, or None."""
         main = self._main
         assert main is not None
         if self._too_new is not None:
@@ -215,22 +223,22 @@ class Run(Loop):
             return None
         error = error or self.unheard()
         if error is None:
-            forgotten = self.forgotten or ("" if self.has_given_up else self.handed_out.left())
-            error = ConfigurationError(forgotten) if forgotten else None
+            missing_await = self.forgotten or ("" if self.has_given_up else self.handed_out.left())
+            error = ConfigurationError(missing_await) if missing_await else None
         if error is None:
             try:
                 return Returned(self._saga.result.encode(main.result()))
-            except TransactionError as refused:
-                error = refused
+            except TransactionError as encoding_error:
+                error = encoding_error
         fields = {"run": self._run, "error": type(error).__name__, "place": raised_at(error)}
         message = "saga run %s: its function raised %s at %s"
         log_event(logger, logging.INFO, "raised", message, *fields.values(), **fields)
         return Raised(cause_of(error, self._declaring.items()))
 
-    # For the saga function.
+    # Used by the saga function.
 
     async def perform(self, step: Called, arguments: bytes, digest: str) -> Any:
-        """Ask for a step and wait for its answer; raises what became of it."""
+        """Issue a step command, and return the step's result or raise its error."""
         if step.objects is not self._saga.objects:
             raise ConfigurationError(
                 f"step {step.name} was defined with another Sagas object, and {self.saga_function} "
@@ -240,8 +248,8 @@ class Run(Loop):
         key = StepId(f"{call}:{self._count(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
         context = self._context.capture(key, arguments, call_site)
-        asked = StepAsked(key, step.name, arguments, step.kind, self.forgotten, context)
-        match await self._ask(key, asked):
+        command = StepAsked(key, step.name, arguments, step.kind, self.forgotten, context)
+        match await self._ask(key, command):
             case Result(value):
                 try:
                     return step.result.decode(value)
@@ -259,55 +267,55 @@ class Run(Loop):
                 raise ProtocolError(f"{key} was answered {other}")
 
     async def version(self, name: str, newest: int) -> int:
-        """The version of the code that this run is to follow at every place of that name."""
+        """Return the code version that this run follows at every check with this name."""
         if name not in self._versions:
             key = StepId(f"version:{name}")
-            self.is_held = True  # so that the tasks go on in the order of a run that never asked
-            answer = await self._ask(key, VersionAsked(key, name, newest))
-            assert isinstance(answer, VersionIs)
-            self._versions[name] = answer.number
+            self.is_held = True  # keeps the task order of a run that never checked the version
+            response = await self._ask(key, VersionAsked(key, name, newest))
+            assert isinstance(response, VersionIs)
+            self._versions[name] = response.number
         return self._versions[name]
 
     async def event(self, name: str, expected: EventType) -> Any:
-        """Wait for an event of that name; one that does not fit is set aside for people to see."""
+        """Wait for the named event. One with an invalid value is rejected and skipped."""
         while True:
             self._refuse_if_dropped()
             key = StepId(f"event:{name}:{self._count(f'event:{name}')}")
             self.asked.append(EventAsked(key, name, expected.shape))
             listener = self._listening[key] = _Listener(key, self)
-            arrived = await listener
-            if isinstance(arrived.outcome, SetAside):
+            delivered = await listener
+            if isinstance(delivered.outcome, SetAside):
                 continue
             try:
-                return self._read_event(arrived, expected)
+                return self._read_event(delivered, expected)
             except UnknownToThisCode as error:
                 self._too_new = RecordedByNewerCode(f"event {name}", error)
                 raise self._too_new from error
             except CodecError as error:
                 fields = {"run": self._run, "event": name}
-                message = "saga run %s: event %s was set aside, since its value does not fit"
+                message = "saga run %s: event %s was rejected because its value is invalid"
                 log_event(logger, logging.WARNING, "set-aside", message, *fields.values(), **fields)
-                self.asked.append(Told(SetAside(arrived.sent, str(error))))
+                self.asked.append(Told(SetAside(delivered.sent, str(error))))
 
-    def _read_event(self, arrived: Arrived, expected: EventType) -> Any:
-        if isinstance(arrived.outcome, Validated):
-            return expected.codec.decode(arrived.outcome.value)
-        value, validated = expected.read(arrived.value, arrived.awaited_shape)
+    def _read_event(self, delivered: Arrived, expected: EventType) -> Any:
+        if isinstance(delivered.outcome, Validated):
+            return expected.codec.decode(delivered.outcome.value)
+        value, validated = expected.read(delivered.value, delivered.awaited_shape)
         if validated is not None:
-            self.asked.append(Told(Validated(arrived.sent, validated)))
+            self.asked.append(Told(Validated(delivered.sent, validated)))
         return value
 
     def tell(self, progress: bytes) -> None:
-        """Have people see how far it is."""
+        """Record the encoded progress value in the journal."""
         self.asked.append(Told(Progress(progress)))
 
     def stop_listening(self, key: StepId) -> None:
-        """Nobody waits for that event any more."""
+        """Abandon the wait for an event."""
         if self._listening.pop(key, None) is not None:
             self.asked.append(Abandoned(key))
 
     def _count(self, call: str) -> int:
-        """How often it was called before."""
+        """Count a call, and return the number of equal calls before it."""
         occurrence = self._occurrences[call] = self._occurrences.get(call, -1) + 1
         return occurrence
 
@@ -315,31 +323,31 @@ class Run(Loop):
         if self.is_dropped:
             raise GeneratorExit(f"{self.saga_function} is not run any more")
 
-    def _ask(self, key: StepId, asked: Asked) -> asyncio.Future[Answer]:
+    def _ask(self, key: StepId, command: Asked) -> asyncio.Future[Answer]:
         self._refuse_if_dropped()
         waiter = self._waiting[key] = _Waiter(key, self)
-        self.asked.append(asked)
+        self.asked.append(command)
         return waiter
 
     @property
     def random(self) -> Random:
-        """Draws the same numbers at every replay."""
+        """A generator that produces the same numbers at every replay."""
         if self._random is None:
             self._random = Random(self._run)
         return self._random
 
 
-def _tell_run(why: str) -> None:
+def _tell_run(description: str) -> None:
     run = asyncio_compat.running_loop()
     if isinstance(run, Run) and not run.is_dropped:
-        run.forgotten = run.forgotten or why
+        run.forgotten = run.forgotten or description
 
 
 unawaited.tell(_tell_run)
 
 
 class _Waiter(asyncio.Future[Answer]):
-    """Whoever waits for a step. Cancelled, it waits on, until the step is given up or has ended."""
+    """Future for a step or version. If cancelled, it stays pending until the response arrives."""
 
     def __init__(self, key: StepId, run: Run) -> None:
         super().__init__(loop=run)
@@ -355,15 +363,15 @@ class _Waiter(asyncio.Future[Answer]):
             self._run.asked.append(Abandoned(self._key))
         return True
 
-    def end(self, answer: Answer) -> None:
-        if isinstance(answer, GivenUp):
+    def end(self, response: Answer) -> None:
+        if isinstance(response, GivenUp):
             super().cancel()
         else:
-            self.set_result(answer)
+            self.set_result(response)
 
 
 class _Listener(asyncio.Future[Arrived]):
-    """Whoever waits for an event. Cancelled, it waits no more, as who sleeps."""
+    """Future for an event. Like a sleep, it can be cancelled immediately."""
 
     def __init__(self, key: StepId, run: Run) -> None:
         super().__init__(loop=run)

@@ -122,20 +122,20 @@ def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: Re
         codec.decode(data, run=journal.run, number=number)
         for number, data in enumerate(journal.entries)
     )
-    course = Course.read(entries)
-    if course.done is not None:
+    state = Course.read(entries)
+    if state.done is not None:
         return  # it ended while the log was being read
     verdict: tuple[ProblemKind, str] | None
     if sagas is None:
         fix = f"if it was renamed, use @sagas.saga(name={journal.function!r})"
         verdict = "unclaimed", f"no saga function is named {journal.function}; {fix}"
-    elif reason := _why_unclaimed(sagas, journal.function, body.service, course):
+    elif reason := _why_unclaimed(sagas, journal.function, body.service, state):
         verdict = "unclaimed", reason
     else:
-        verdict = _replay(sagas, journal, body, entries, course) or _check_calls(sagas, course)
+        verdict = _replay(sagas, journal, body, entries, state) or _check_calls(sagas, state)
     report.checked += 1
     if verdict is not None:
-        problem = ReplayProblem(journal.saga, journal.function, *verdict, bool(course.parked))
+        problem = ReplayProblem(journal.saga, journal.function, *verdict, bool(state.parked))
         report.problems.append(problem)
 
 
@@ -154,7 +154,7 @@ def _is_foreign(recorded: Service, services: Sequence[Sagas], function: str) -> 
     return True
 
 
-def _why_unclaimed(sagas: Sagas, function: str, recorded: Service | None, course: Course) -> str:
+def _why_unclaimed(sagas: Sagas, function: str, recorded: Service | None, state: Course) -> str:
     saga = sagas.functions[function]
     if recorded is not None:
         current = sagas.services.of(saga)
@@ -166,10 +166,10 @@ def _why_unclaimed(sagas: Sagas, function: str, recorded: Service | None, course
                 f"it belongs to service {recorded.shown} ({reason}); if that is this service, use "
                 f"Sagas(formerly=[{recorded.short!r}])"
             )
-    missing = {step.started.name for step in course.left()} - sagas.steps.keys()
+    missing = {step.started.name for step in state.left()} - sagas.steps.keys()
     if missing:
         return f"no step is named {', '.join(sorted(missing))}"
-    return explain_newer_step(course, sagas.steps)
+    return explain_newer_step(state, sagas.steps)
 
 
 def _replay(
@@ -177,13 +177,15 @@ def _replay(
     journal: StoredJournal,
     body: codec.Body,
     entries: tuple[Entry, ...],
-    course: Course,
+    state: Course,
 ) -> tuple[ProblemKind, str] | None:
     saga = sagas.functions[journal.function]
-    core = Saga(Token("0" * 16), MemberId("replay-check"), id_time_ms(TransactionId(journal.run)))
+    machine = Saga(
+        Token("0" * 16), MemberId("replay-check"), id_time_ms(TransactionId(journal.run))
+    )
     context = SagaContext(sagas.context_variables, saga.name, body.context)
     try:
-        context.check(step.started for step in course.left())
+        context.check(step.started for step in state.left())
     except TransactionError as error:
         return "unclaimed", str(error)
     function = RunningFunction(saga, body.arguments, journal.run, Threads(1), context)
@@ -191,35 +193,35 @@ def _replay(
     parked, received_new_event = "", False
     try:
         while events:
-            for action in core.step(events.popleft()):
+            for action in machine.step(events.popleft()):
                 if isinstance(action, Leave):
                     parked = action.parked
                 elif isinstance(action, Begin | Reply):
                     if isinstance(action, Reply) and isinstance(action.answer, Arrived):
-                        received_new_event |= action.answer.sent in course.unheard
+                        received_new_event |= action.answer.sent in state.unheard
                     events.append(_run_turn(function, action))
     except RecordedByNewerCode as error:
         return "unclaimed", str(error)
     finally:
         function.drop()
-    if parked or core.phase is Phase.PARKED:
-        return "parked", parked or core.course.parked
+    if parked or machine.phase is Phase.PARKED:
+        return "parked", parked or machine.course.parked
     # After an event that no worker has delivered yet, an exception may be the intended result.
     if isinstance(function.outcome, Raised) and entries and not received_new_event:
         cause = function.outcome.cause
-        if core.course.cause == cause:
+        if machine.course.cause == cause:
             return "fails", f"the function raises {cause.error or cause.step}: {cause.message}"
     return None
 
 
-def _check_calls(sagas: Sagas, course: Course) -> tuple[ProblemKind, str] | None:
+def _check_calls(sagas: Sagas, state: Course) -> tuple[ProblemKind, str] | None:
     """Bind the steps and compensations that a worker may still call, without calling them."""
-    for step in course.left():
+    for step in state.left():
         started, definition = step.started, sagas.steps[step.started.name]
         try:
-            if not step.has_ended and course.cause is None:
+            if not step.has_ended and state.cause is None:
                 definition.bind(started.arguments)
-            if started.kind.compensatable and not course.is_past_pivot:
+            if started.kind.compensatable and not state.is_past_pivot:
                 definition.bind_compensation(step.result, started.arguments)
         except TransactionError as error:
             return "unclaimed", str(error)
@@ -228,9 +230,9 @@ def _check_calls(sagas: Sagas, course: Course) -> tuple[ProblemKind, str] | None
 
 def _run_turn(function: RunningFunction, action: Begin | Reply) -> Turned | Unfit:
     try:
-        asked = function.tell(action)
+        commands = function.tell(action)
     except RecordedByNewerCode:
         raise
     except TransactionError as error:
         return Unfit(str(error))
-    return Turned(tuple(asked), function.outcome)
+    return Turned(tuple(commands), function.outcome)

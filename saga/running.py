@@ -1,6 +1,7 @@
-"""A saga function as its driver keeps it: it can be put aside, and runs again when it is to go on.
+"""A saga function's execution that can be evicted from memory while it waits.
 
-It runs from its start then, with the answers that it got before, as it would in another process.
+When it has to continue, it is replayed from the start with the same responses, as it would be in
+another process.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from syncpoint.saga.replay import Run
 from syncpoint.saga.threads import Threads
 
 SHORT_MOST = 10
-"""After so many tries in a row it is no shortage of a moment, but what the function leads to."""
+"""After this many consecutive shortages, the function itself is taken to be their cause."""
 
 
 class RunningFunction:
-    """`outcome` is how it ended, once it has."""
+    """A saga function's execution and its past responses. `outcome` is set once it ends."""
 
     def __init__(
         self,
@@ -39,7 +40,7 @@ class RunningFunction:
     ) -> None:
         self.outcome: Outcome | None = None
         self.failures = 0
-        """How often in a row something was short."""
+        """The number of consecutive resource shortages."""
         self._saga = saga
         self._arguments = arguments
         self._id = run
@@ -49,13 +50,15 @@ class RunningFunction:
         self._told: list[Begin | Reply] = []
 
     def tell(self, action: Begin | Reply) -> list[Asked]:
-        """Let it run until all of it waits; returns what it has asked for meanwhile.
+        """Run the function until all its tasks wait, and return the commands that it issued.
 
-        Raises `TransactionError` if it cannot be run here, and `RunsShort` if it can later: then it
-        is to be told the same again.
+        After a temporary resource shortage is raised, call again later with the same action.
+
+        Raises:
+            TransactionError: The function cannot run in this process.
         """
         try:
-            asked = self._tell(action)
+            commands = self._tell(action)
         except RunsShort:
             self.put_aside()
             self._threads.put_all_aside()
@@ -63,28 +66,29 @@ class RunningFunction:
             raise
         except ProtocolError as error:
             raise TransactionError(
-                f"{self._saga.shown} took another way when it ran again with the same answers "
-                f"({error}): call what it goes by, such as the time or chance, in a step"
+                f"{self._saga.shown} took a different path when it was replayed with the same "
+                f"results ({error}): read nondeterministic inputs, such as the time or random "
+                "numbers, in a step"
             ) from error
         self.failures = 0
         if self.outcome is None:
             if isinstance(action, Reply) and isinstance(action.answer, Arrived):
-                action = replace(action, answer=with_outcome(action.answer, asked))
+                action = replace(action, answer=with_outcome(action.answer, commands))
             self._told.append(action)
         else:
             self.drop()
-        return asked
+        return commands
 
     def put_aside(self) -> None:
-        """Give up what it holds until it is told more."""
-        run, self._run = self._run, None
+        """Release the function's thread and memory until its next activation."""
+        runner, self._run = self._run, None
         self._threads.release(self)
         suspended.unregister(self)
-        if run is not None and run.outcome is None:
-            Context().run(run.drop)
+        if runner is not None and runner.outcome is None:
+            Context().run(runner.drop)
 
     def drop(self) -> None:
-        """Forget it where it stands."""
+        """Abandon the execution permanently."""
         self.put_aside()
         self._told.clear()
 
@@ -92,20 +96,20 @@ class RunningFunction:
         if not self._saga.is_coroutine:
             self._threads.hold(self)
         if self._run is None:
-            # The verbs that mypy misses refuse, and are added by their names.
+            # The loop methods that mypy reports as missing are added dynamically.
             self._run = Run(  # type: ignore[abstract]
                 self._saga, self._arguments, self._id, self._context
             )
             suspended.register(self)
             self._run.may_run_short = self.failures < SHORT_MOST
-            for each in self._told:
-                self._hear(self._run, each)
-        asked = self._hear(self._run, action)
+            for previous in self._told:
+                self._hear(self._run, previous)
+        commands = self._hear(self._run, action)
         self.outcome = self._run.outcome
-        return asked
+        return commands
 
-    def _hear(self, run: Run, action: Begin | Reply) -> list[Asked]:
-        # What it threw away unawaited is no mistake of whoever began the saga.
+    def _hear(self, runner: Run, action: Begin | Reply) -> list[Asked]:
+        # An empty context, so that a missing `await` is not attributed to the saga's caller.
         if isinstance(action, Begin):
-            return Context().run(run.begin, action.clock_ms)
-        return Context().run(run.answer, action.key, action.answer, action.clock_ms)
+            return Context().run(runner.begin, action.clock_ms)
+        return Context().run(runner.answer, action.key, action.answer, action.clock_ms)

@@ -1,4 +1,4 @@
-"""`Sagas`: what a service author holds, to define steps and sagas, and to run them."""
+"""`Sagas`, the entry point for defining and running steps and sagas."""
 
 from __future__ import annotations
 
@@ -49,20 +49,26 @@ _T = TypeVar("_T")
 
 
 class Sagas(Definitions):
-    """The sagas of a service, on a coordinator.
+    """The sagas of one service, run on a coordinator.
 
     Define steps with `@sagas.step`, their compensations with `@STEP.compensation`, and sagas with
-    `@sagas.saga`, before the coordinator is opened. While it is open, sagas that another process of
-    the service has left unfinished go on here too.
+    `@sagas.saga`, before the coordinator is opened. While it is open, this process also takes over
+    sagas that other processes of the service left unfinished.
 
-    `service` is the service's name, the same in all of its processes. Services that share a log and
-    have names never run each other's sagas. A service without a name is known by the modules of its
-    saga functions; a saga whose service is in doubt waits for that service. `formerly` lists
-    earlier names of the service, as `syncpoint sagas show` tells them: their sagas go on here as
-    well.
+    Args:
+        coordinator: The coordinator whose log stores the journals.
+        service: The service's name, the same in all its processes. Named services that share a log
+            never run each other's sagas. An unnamed service is identified by the modules of its
+            saga functions, and a saga whose ownership is unclear waits for its own service.
+        formerly: Previous names of the service, as printed by `syncpoint sagas show`. Their sagas
+            are continued here too.
+        attempts: The default for all steps; see `step`.
+        backoff: The default for all steps; see `step`.
+        timeout: The default for all steps; see `step`.
+        compensation_attempts: The default for all steps; see `step`.
 
-    `attempts`, `backoff`, `timeout` and `compensation_attempts` are for all steps that do not say
-    otherwise; see `step`.
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     idempotency_key = staticmethod(working.idempotency_key)
@@ -93,13 +99,15 @@ class Sagas(Definitions):
             )
         self._coordinator = coordinator
         self._services = Services(
-            service, formerly, lambda: [each.name for each in coordinator.participants]
+            service,
+            formerly,
+            lambda: [participant.name for participant in coordinator.participants],
         )
         self._engine: SagaEngine | None = None
         self.context_variables = ContextVariables()
         self._clock = self._machine_clock = Clock()
         self.blocking = BlockingSagas(self, self.wait)
-        """The same verbs for ordinary functions."""
+        """The same methods for synchronous code."""
         coordinator.companions.append(self)
 
         @self.step(harmless=True, errors=(LockNotTaken,), name="sagas.lock", timeout=SECONDS_MAX)
@@ -117,11 +125,21 @@ class Sagas(Definitions):
         return self._services
 
     def lock(self, *names: str, wait: float = 0.0) -> Coroutine[None, None, SagaLock]:
-        """`lock = await sagas.lock("order/42")` in a saga function keeps others off until its end.
+        """Acquire locks until the end of the saga: `lock = await sagas.lock("order/42")`.
 
-        It belongs to the saga, through crashes and whoever goes on with it, and while it waits for
-        a person. Others wait for it with `coordinator.lock`, or in their sagas. After `wait`
-        seconds in vain it raises `LockNotTaken`. An ordinary saga function leaves `await` out.
+        Call it in a saga function; a synchronous one omits `await`. The locks belong to the saga,
+        so they survive crashes and takeovers and are held while it is parked. Others wait for them
+        with `coordinator.lock` or in their own sagas.
+
+        Args:
+            *names: The names to lock.
+            wait: Seconds to wait if a name is locked.
+
+        Returns:
+            The lock, to pass to the steps that work under it.
+
+        Raises:
+            LockTimeout: A name was still locked after `wait` seconds.
         """
         check_seconds("wait", wait, SECONDS_MAX, least=0)
         return self._take_lock(list(rules.check_names(names)), wait)
@@ -160,27 +178,29 @@ class Sagas(Definitions):
         """
         self.context_variables.ignore(variable)
 
-    # What the coordinator tells.
+    # Lifecycle callbacks from the coordinator.
 
     async def opened(self) -> None:
-        """The coordinator is open: look after the sagas.
+        """Validate the definitions and start the saga engine. Called when the coordinator opens.
 
-        Raises `ConfigurationError` for a definition that cannot work, and for a log without
-        journals.
+        Raises:
+            ConfigurationError: A definition is invalid, or the log does not support journals.
         """
         self.check()
         refuse_sagas_of_one_name(self._coordinator.companions)
         participants = self._coordinator.participants
-        there = {each.name for each in participants if isinstance(each, HasBarriers)}
+        with_barriers = {
+            participant.name for participant in participants if isinstance(participant, HasBarriers)
+        }
         for step in self.steps.values():
             barrier = step.options.barrier
-            if barrier is not None and barrier.name not in there:
+            if barrier is not None and barrier.name not in with_barriers:
                 raise ConfigurationError(f"{step.shown}: {no_barriers(barrier.name)}")
         if self.functions:
             self.engine()
 
     async def closing(self) -> None:
-        """The coordinator is about to close."""
+        """Drain and stop the saga engine. Called when the coordinator is about to close."""
         try:
             if self._engine is not None:
                 await self._engine.stop()  # steps that drain still use it, to start children
@@ -189,72 +209,105 @@ class Sagas(Definitions):
 
     @property
     def running(self) -> SagaEngine | None:
-        """What runs sagas now, if it has begun."""
+        """The saga engine, or None if it has not been created."""
         return self._engine
 
     def died(self, error: BaseException) -> None:
-        """See `coordinator.hooks.Companion`."""
+        """Stop the saga engine immediately. Called when the coordinator has failed.
+
+        Args:
+            error: The exception to raise in every caller that waits for a saga.
+        """
         if self._engine is not None:
             self._engine.end(error)
 
     def engine(self) -> SagaEngine:
-        """What runs the sagas; raises `TransactionError` when there is none to be used here."""
-        beneath = self._coordinator.engine()
-        if self._engine is None or self._engine.engine is not beneath:
+        """Return the saga engine, creating and starting it if necessary.
+
+        Raises:
+            TransactionError: The coordinator cannot be used here, for example because it is not
+                open.
+        """
+        coordinator_engine = self._coordinator.engine()
+        if self._engine is None or self._engine.engine is not coordinator_engine:
             verify_asyncio()
             suspended.close_abandoned()
-            self._machine_clock.source = beneath.clock.now_ms
+            self._machine_clock.source = coordinator_engine.clock.now_ms
             self._engine = SagaEngine(
                 self._coordinator, self, self._services, self._clock, self.context_variables
             )
-        if self.functions:  # else there is nothing to run here, and sagas are only asked after
+        if self.functions:  # without saga functions this process only queries sagas
             self._engine.start()
         return self._engine
 
     def go_by(self, clock: Clock) -> Clock:
-        """Have its sagas sleep by this clock from now on; returns the one of before."""
-        before, self._clock = self._clock, clock
+        """Replace the clock that the sagas use for timers and backoff.
+
+        Args:
+            clock: The new clock.
+
+        Returns:
+            The previous clock.
+        """
+        previous, self._clock = self._clock, clock
         if self._engine is not None:
             self._engine.clock = self._engine.calls.clock = clock
-        return before
+        return previous
 
-    # For sagas that are known by their ids.
+    # Access to sagas by id.
 
     def handle(self, saga_id: str) -> Handle[Any]:
-        """The saga of this id, in any process: neither its arguments nor its functions are needed.
+        """Get a handle for a saga by id, in any process, without its arguments or definitions.
 
-        What the handle is asked raises `NoSuchSaga` if there is none. A result comes as plain data
-        where the saga function is not defined.
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            A handle whose methods raise `NoSuchSaga` if the saga does not exist. If this process
+            does not define the saga function, the result is returned as plain data.
+
+        Raises:
+            ConfigurationError: The id is invalid.
         """
         return ById(self.engine, self, self._services, _checked(saga_id))
 
     async def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
     ) -> None:
-        """Send an event to a saga, whose function gets it by `await sagas.event(...)`.
+        """Send an event to a saga, whose function receives it with `await sagas.event(...)`.
 
-        It is kept until the function asks for it. Of all that are sent with one `key`, such as the
-        id of a webhook, one comes. Raises `NoSuchSaga`; `SagaEnded` when the saga takes no events
-        any more; `AnotherRequest` for a key that came with another value; `TransactionError` for a
-        value that does not fit what the saga waits for; and `LogUnavailable`, after which the event
-        may have been sent: send it again with its key.
+        The event is stored until the function asks for it.
+
+        Args:
+            saga_id: The saga's id.
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key, such as the id of a webhook. Events with the same name and key
+                are delivered once.
+
+        Raises:
+            NoSuchSaga: The saga does not exist.
+            SagaEnded: The saga no longer accepts events.
+            IdempotencyKeyConflict: The key was already used with a different value.
+            TransactionError: The value does not match the type that the saga waits for.
+            LogUnavailable: The event may have been sent. Send it again with the same key.
         """
         working.refuse_to_send(event, key)
         sent = made(event, value, key, self._services.name)
         engine = self.engine()
-        found = await find_own(engine.journal, _checked(saga_id), self._services.name)
+        run = await find_own(engine.journal, _checked(saga_id), self._services.name)
         await send(
             engine.journal,
-            found.start.saga,
+            run.start.saga,
             sent,
             engine.engine.settings.timeout,
             engine.clock.now_ms,
         )
-        driver = engine.drivers.get(found.start.run)
+        driver = engine.drivers.get(run.start.run)
         if driver is not None:
             await driver.look()
 
-    # The port `Home` of saga functions.
+    # Implementation of `SagaRunner`.
 
     async def start(
         self,
@@ -265,10 +318,22 @@ class Sagas(Definitions):
         *,
         detached: bool = False,
     ) -> Handle[Any]:
-        """See `saga.function.Home`.
+        """Start a saga, or find the existing one with this id. Called by saga functions' wrappers.
 
-        Raises `TransactionError` if a saga of this id has other arguments or is another service's,
-        and `LogUnavailable`, after which the saga may have begun: start it again under the same id.
+        Args:
+            saga: The saga function.
+            saga_id: The saga's id, or None to generate one.
+            arguments: The encoded arguments.
+            digest: The digest of the arguments.
+            detached: If called in a step, start a child that its parent never cancels or waits for.
+
+        Returns:
+            The saga's handle.
+
+        Raises:
+            TransactionError: A saga with this id has different arguments or belongs to another
+                service.
+            LogUnavailable: The saga may have started. Start it again with the same id.
         """
         transaction = running()
         if saga_id is None and transaction is None:
@@ -276,22 +341,24 @@ class Sagas(Definitions):
         engine = self.engine()
         if transaction is None:
             engine.engine.duty.refuse_new_work(f"saga {saga.name}")
-        given = None if saga_id is None else _checked(saga_id)
+        requested_id = None if saga_id is None else _checked(saga_id)
         context = self.context_variables.record(saga.name)
         body = codec.Body(arguments, digest, self._services.of(saga), context=context)
-        start, standing = await self._begin(
-            engine, saga, given, body, transaction, detached=detached
+        start, recorded_start = await self._begin(
+            engine, saga, requested_id, body, transaction, detached=detached
         )
-        if self._services.name and self._why_another(saga, start, standing):
-            # Ids are a service's own. The plain one is tried first, since others of its processes
-            # may be older, or have no name yet.
-            own = f"{given}@{self._services.name}"
-            start, standing = await self._begin(
-                engine, saga, own, body, transaction, detached=detached
+        if self._services.name and self._why_another(saga, start, recorded_start):
+            # Ids are scoped by service. The plain id is tried first, because other processes of the
+            # service may run an older release or have no name yet.
+            scoped_id = f"{requested_id}@{self._services.name}"
+            start, recorded_start = await self._begin(
+                engine, saga, scoped_id, body, transaction, detached=detached
             )
-        if standing.run != start.run:
-            _refuse_another(standing, start, self._why_another(saga, start, standing))
-        return Started(self.engine, self, saga, given, start.saga, standing.run, transaction)
+        if recorded_start.run != start.run:
+            _refuse_another(recorded_start, start, self._why_another(saga, start, recorded_start))
+        return Started(
+            self.engine, self, saga, requested_id, start.saga, recorded_start.run, transaction
+        )
 
     async def _begin(
         self,
@@ -303,7 +370,7 @@ class Sagas(Definitions):
         *,
         detached: bool,
     ) -> tuple[SagaStart, SagaStart]:
-        """A start of our own, and the one that stands under its id."""
+        """Propose a start record; return it with the record that is stored under its id."""
         run = engine.clock.dated(RunId(engine.engine.draw()))
         parent = await link_to_parent(
             self._coordinator, saga_id or run, run, saga.name, detached=detached
@@ -312,19 +379,19 @@ class Sagas(Definitions):
         start = SagaStart(saga_id or run, run, saga.name, recorded)
         if transaction is None:
             return start, await engine.begin(saga, start, body)
-        found = None if saga_id is None else await find_run(engine.journal, start.saga)
-        return start, self._begin_with(transaction, start) if found is None else found.start
+        existing = None if saga_id is None else await find_run(engine.journal, start.saga)
+        return start, self._begin_with(transaction, start) if existing is None else existing.start
 
     def _why_another(
-        self, saga: SagaFunction[..., Any, Any], start: SagaStart, standing: SagaStart
+        self, saga: SagaFunction[..., Any, Any], start: SagaStart, recorded_start: SagaStart
     ) -> str:
-        """Why what stands is another service's; nothing if it is ours."""
-        if standing.run == start.run:
+        """Return why the stored saga belongs to another service, or an empty string."""
+        if recorded_start.run == start.run:
             return ""
-        return self._services.why_another(body_of(standing).service, saga)
+        return self._services.why_another(body_of(recorded_start).service, saga)
 
     def _begin_with(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
-        """The saga begins if and only if the transaction commits."""
+        """Attach the start to a transaction: the saga starts if and only if that commits."""
         if not transaction.belongs_to(self._coordinator.engine()):
             raise ConfigurationError(
                 "a saga was started inside a transaction of another coordinator, which could not "
@@ -342,9 +409,19 @@ class Sagas(Definitions):
         return envelopes.decode_start(payloads, encoded)
 
     def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        """See `saga.function.Home`."""
+        """Run a coroutine on the coordinator's event loop, from a thread without one.
+
+        Args:
+            coroutine: The coroutine to run.
+
+        Returns:
+            Its result.
+
+        Raises:
+            ConfigurationError: The calling thread has a running event loop.
+        """
         try:
-            refuse_on_a_running_loop("a saga that is an ordinary function")
+            refuse_on_a_running_loop("a synchronous saga function")
         except ConfigurationError:
             coroutine.close()
             raise
@@ -354,7 +431,7 @@ class Sagas(Definitions):
 def _checked(saga_id: object) -> str:
     try:
         size = len(saga_id.encode()) if isinstance(saga_id, str) else 0
-    except UnicodeEncodeError:  # half of a character
+    except UnicodeEncodeError:  # a lone surrogate
         size = 0
     if not 0 < size <= SAGA_ID_BYTES_MAX:
         raise ConfigurationError(
@@ -363,34 +440,36 @@ def _checked(saga_id: object) -> str:
     return str(saga_id)
 
 
-def _refuse_another(standing: SagaStart, start: SagaStart, why: str) -> None:
-    """Raise `TransactionError` if the saga of this id is not the one that was to be started.
+def _refuse_another(recorded_start: SagaStart, start: SagaStart, foreign_reason: str) -> None:
+    """Raise `TransactionError` if the existing saga with this id differs from the requested one.
 
-    `why` says that it is another service's.
+    `foreign_reason` is not empty if the existing saga belongs to another service.
     """
-    there = body_of(standing)
-    here = codec.decode_start(start.body, run=start.run)
-    if why and there.service and here.service:
+    existing = body_of(recorded_start)
+    requested = codec.decode_start(start.body, run=start.run)
+    if foreign_reason and existing.service and requested.service:
         raise TransactionError(
-            f"saga {start.saga} is there already, started by {there.service.shown}, and this is "
-            f"{here.service.shown} ({why}): give each service a name, "
-            "Sagas(coordinator, service=...), and its ids are its own; if they are one service, "
-            f"say Sagas(coordinator, formerly=[{there.service.short!r}])"
+            f"saga {start.saga} already exists, started by {existing.service.shown}, and this is "
+            f"{requested.service.shown} ({foreign_reason}): give each service a name with "
+            "Sagas(coordinator, "
+            "service=...), which gives it its own ids; if they are one service, use "
+            f"Sagas(coordinator, formerly=[{existing.service.short!r}])"
         )
-    if is_encoded(standing.body) and not there.state:
+    if is_encoded(recorded_start.body) and not existing.state:
         raise PayloadCodecError(f"saga {start.saga} exists already; it {NOT_DECODED}")
-    digest = there.digest or here.digest
-    undigested = [stored.secrets_and_extras(body.arguments) for body in (there, here)]
-    differs = stored.is_exact(there.arguments) and undigested[0] != undigested[1]
-    differs = differs or stored.differs_in_fields_set(there.arguments, here.arguments)
-    if differs or (standing.definition, digest) != (start.definition, here.digest):
-        arguments = stored.to_text(there.arguments) or "other arguments, which are forgotten"
+    digest = existing.digest or requested.digest
+    undigested = [stored.secrets_and_extras(body.arguments) for body in (existing, requested)]
+    differs = stored.is_exact(existing.arguments) and undigested[0] != undigested[1]
+    differs = differs or stored.differs_in_fields_set(existing.arguments, requested.arguments)
+    if differs or (recorded_start.definition, digest) != (start.definition, requested.digest):
+        arguments = stored.to_text(existing.arguments) or "other arguments, which have been purged"
         raise TransactionError(
-            f"saga {start.saga} is there already, as {standing.definition} with {arguments:.200}, "
+            f"saga {start.saga} already exists as {recorded_start.definition} with "
+            f"{arguments:.200}, "
             f"and was to be started as {start.definition} with "
-            f"{stored.to_text(here.arguments):.200}: give a new saga a new id"
+            f"{stored.to_text(requested.arguments):.200}: give a new saga a new id"
         )
-    if variable := find_conflict(there.context, here.context):
+    if variable := find_conflict(existing.context, requested.context):
         raise TransactionError(
             f"saga {start.saga} already exists with another value of the context variable "
             f"{variable!r}: give a new saga a new id, or declare the variable with compare=False"

@@ -1,8 +1,7 @@
-"""Events from outside, on their way to a saga: a payment that came in, a person who approved.
+"""Send external events, such as a payment or an approval, to a saga.
 
-The sender writes an event into the saga's journal, where the process that runs it finds it. What
-stands there also tells a repeat from a new event, so an answer of the log that was lost does no
-harm.
+The sender appends the event to the saga's journal, where the owning process finds it. The journal
+also identifies duplicates, so retrying after a lost response is safe.
 """
 
 from __future__ import annotations
@@ -37,9 +36,11 @@ PAUSE_SECONDS = 0.1
 
 
 def made(name: str, value: object, key: str | None, by: str) -> Sent:
-    """The event as the journal keeps it; without a key it gets one that nobody else has.
+    """Create the journal event for an external event, with a random key if none is given.
 
-    Raises `TransactionError` for a value that cannot be recorded.
+    Raises:
+        ConfigurationError: The name or the key is invalid.
+        TransactionError: The value cannot be recorded.
     """
     check_event_name(name)
     if key is not None and not (isinstance(key, str) and 0 < len(key) <= KEY_CHARACTERS_MAX):
@@ -52,15 +53,15 @@ def made(name: str, value: object, key: str | None, by: str) -> Sent:
 
 
 def read_value(text: str) -> Any:
-    """A value as people type it: JSON, or plain text. Raises `ConfigurationError` for half JSON."""
+    """Parse user input as JSON, or else as text. Raises `ConfigurationError` for malformed JSON."""
     try:
         return msgspec.json.decode(text)
     except ValueError as error:
         if text.lstrip()[:1] in tuple('{["'):
             # The text is not quoted: it may hold a secret, and the daemon audits this message.
             raise ConfigurationError(
-                f"the value begins as JSON and is none ({error}): mend it; the shell "
-                'leaves it as it is between single quotes, as in \'{"by": "ada"}\''
+                f"the value looks like JSON but is invalid ({error}): fix it, and protect it from "
+                f'the shell with single quotes, as in \'{{"by": "ada"}}\''
             ) from error
         return text
 
@@ -68,35 +69,38 @@ def read_value(text: str) -> Any:
 async def send(
     journal: Journal, saga: str, sent: Sent, seconds: float, clock: Callable[[], int] = now_ms
 ) -> None:
-    """Write an event into the journal of the saga that has this id in the log.
+    """Append an event to the journal of the saga that has this id in the log.
 
-    Raises `SagaEnded` and `NoSuchSaga`, `AnotherRequest` if its key was used for another value,
-    `TransactionError` if it does not fit what the saga waits for, and after so many seconds
-    `LogUnavailable`: then it may have been sent.
+    Raises:
+        NoSuchSaga: The saga does not exist.
+        SagaEnded: The saga no longer accepts events.
+        AnotherRequest: The key was already used with a different value.
+        TransactionError: The value does not match the type that the saga waits for.
+        LogUnavailable: The log did not confirm within `seconds`. The event may have been sent.
     """
 
-    def judge(course: Course) -> Judgement:
-        return intervening.send(course, sent)
+    def judge(state: Course) -> Judgement:
+        return intervening.send(state, sent)
 
-    until_ms = now_ms() + 1000 * seconds
+    deadline_ms = now_ms() + 1000 * seconds
     while True:
         try:
-            judged = await intervene(journal, saga, judge, clock)
+            result = await intervene(journal, saga, judge, clock)
             break
         except LogUnavailable as error:
-            if now_ms() > until_ms:
+            if now_ms() > deadline_ms:
                 raise LogUnavailable(
-                    f"the log did not confirm event {sent.name} for saga {saga} ({error}): send it "
-                    "again with the same key, and it comes once"
+                    f"the log did not confirm event {sent.name} for saga {saga} ({error}): send "
+                    "it again with the same key, and it is delivered once"
                 ) from error
         await asyncio.sleep(PAUSE_SECONDS)
-    if judged is None:
+    if result is None:
         if await journal.forgotten_saga(saga) is not None:
-            raise SagaEnded(saga, "has ended: it takes no events any more")
+            raise SagaEnded(saga, "has ended: it no longer accepts events")
         raise NoSuchSaga(saga)
-    if judged.is_over:
-        raise SagaEnded(saga, judged.told)
-    if judged.is_another:
-        raise AnotherRequest(f"saga {saga} {judged.told}", key=sent.key)
-    if judged.contradicts:
-        raise TransactionError(f"saga {saga} {judged.told}")
+    if result.is_over:
+        raise SagaEnded(saga, result.told)
+    if result.is_another:
+        raise AnotherRequest(f"saga {saga} {result.told}", key=sent.key)
+    if result.contradicts:
+        raise TransactionError(f"saga {saga} {result.told}")

@@ -1,9 +1,9 @@
-"""Which service a saga belongs to: what its start records of it, and whether that is this one.
+"""Decide whether a saga belongs to this service, from the identity in its start record.
 
-Services share a log, and their functions may have the same names. A name that was given decides.
-Without one there is evidence only: the module of the saga function, the folder it lies in, what
-takes part in the coordinator's transactions. It has to fit a program that is started in another
-way, or from the folder of its next release; where it does not, the saga waits for its own service.
+Services share a log, and their functions may have the same names. An explicit service name is
+decisive. Without one there is only evidence: the saga function's module, its directory and the
+coordinator's participants. The rules must accept a program that is started in a different way or
+from the directory of its next release. If they do not match, the saga waits for its own service.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NAME_CHARACTERS_MAX = 64
 
 
 class Service(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a start record says of the service that began the saga.
+    """The service that started a saga, as stored in the start record.
 
     `program` is the module of the saga function, or the command line of a program without a file.
     """
@@ -31,21 +31,23 @@ class Service(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def shown(self) -> str:
-        """As people are told."""
+        """The service's name in messages."""
         if self.name or not self.file:
             return self.name or self.program
         return f"{self.program} ({self.file})"
 
     @property
     def short(self) -> str:
-        """What names it in `Sagas(formerly=[...])`."""
+        """The name to list in `Sagas(formerly=[...])`."""
         return self.name or self.file or self.program
 
 
 class Program(msgspec.Struct, frozen=True):
-    """This process as it goes on with a saga: `functions` are the names of what it would run.
+    """This process, as a candidate for continuing a saga.
 
-    `text` reads a file as it is now; None if it does not stand here.
+    Attributes:
+        functions: The names of the saga function that it would run.
+        read_file: Returns a file's current content, or None if it does not exist on this machine.
     """
 
     service: Service
@@ -54,26 +56,27 @@ class Program(msgspec.Struct, frozen=True):
     formerly: Collection[str] = ()
 
 
-def why_another(theirs: Service | None, ours: Program) -> str:
-    """Why the saga is another service's, or nothing if it is ours.
+def why_another(recorded: Service | None, program: Program) -> str:
+    """Return why a saga belongs to another service, or an empty string if it belongs to this one.
 
-    None is a saga that was begun before services were recorded: it goes on where its function is.
+    `recorded` is None for a saga from before services were recorded; any process with its function
+    may run it.
     """
-    here = ours.service
-    if theirs is None or theirs == here:
+    local = program.service
+    if recorded is None or recorded == local:
         return ""
-    if {theirs.name, theirs.program, theirs.file} & set(ours.formerly) - {""}:
+    if {recorded.name, recorded.program, recorded.file} & set(program.formerly) - {""}:
         return ""
-    if theirs.name and here.name:
-        return "" if theirs.name == here.name else "it has another name"
-    if not (theirs.file and here.file):
-        return "" if theirs.program == here.program else "it is another program"
-    there, participants = set(theirs.participants), set(here.participants)
-    if there - participants and participants - there:
-        return f"it has other participants: {', '.join(sorted(there))}"
-    if _is_one_module(theirs, here):
-        return _why_another_folder(theirs, here, ours.text)
-    return _why_not_moved(theirs, ours)
+    if recorded.name and local.name:
+        return "" if recorded.name == local.name else "it has another name"
+    if not (recorded.file and local.file):
+        return "" if recorded.program == local.program else "it is another program"
+    recorded_participants, participants = set(recorded.participants), set(local.participants)
+    if recorded_participants - participants and participants - recorded_participants:
+        return f"it has other participants: {', '.join(sorted(recorded_participants))}"
+    if _is_one_module(recorded, local):
+        return _why_another_folder(recorded, local, program.text)
+    return _why_not_moved(recorded, program)
 
 
 def _module_file(service: Service) -> str:
@@ -86,46 +89,57 @@ def _without_ending(file: str) -> str:
 
 
 def _is_one_module(one: Service, other: Service) -> bool:
-    """`shop.main` is also the script `shop/main.py`, whose own name is `main`."""
-    short, long = sorted((one, other), key=lambda each: len(each.program))
+    """Return whether both name one module; `shop.main` is also the script `shop/main.py`."""
+    short, long = sorted((one, other), key=lambda service: len(service.program))
     return one.program == other.program or (
         f".{long.program}".endswith(f".{short.program}")
-        and all(_without_ending(each.file).endswith(_module_file(long)) for each in (one, other))
+        and all(
+            _without_ending(service.file).endswith(_module_file(long)) for service in (one, other)
+        )
     )
 
 
-def _why_another_folder(theirs: Service, here: Service, text: Callable[[str], bytes | None]) -> str:
-    """Two services may both call a file `main.py`; two releases of one lie in two folders."""
-    if _place(theirs) == _place(here) or _is_installed(here.file):
+def _why_another_folder(
+    recorded: Service, local: Service, read_file: Callable[[str], bytes | None]
+) -> str:
+    """Distinguish two services that each have a `main.py` from two releases of one service."""
+    if _place(recorded) == _place(local) or _is_installed(local.file):
         return ""
-    standing = text(theirs.file)
-    if standing is None:
-        # It was replaced, unless it lies on another machine, where everybody has a `main.py`.
-        is_elsewhere = theirs.host != here.host and _is_general(theirs)
-        return "it is in another folder, on another machine" if is_elsewhere else ""
-    return "" if standing == text(here.file) else "its file stands, and is another one"
+    recorded_source = read_file(recorded.file)
+    if recorded_source is None:
+        # The file was replaced, unless it is on another machine and has a generic name.
+        is_elsewhere = recorded.host != local.host and _is_general(recorded)
+        return "it is in another directory, on another machine" if is_elsewhere else ""
+    return (
+        ""
+        if recorded_source == read_file(local.file)
+        else "its file still exists and differs from this one"
+    )
 
 
-def _why_not_moved(theirs: Service, ours: Program) -> str:
-    """The function was moved to another module if the former one is this program's, without it."""
-    here = ours.service
-    is_one_package = "." in theirs.program and _top(theirs) == _top(here)
-    is_at_home = theirs.host == here.host and _root(theirs) == _root(here)
-    if (is_one_package and not _is_general(here)) or is_at_home:
-        former = f"{_root(here)}{_module_file(theirs)}"
-        texts = [ours.text(f"{former}.py"), ours.text(f"{former}/__init__.py")]
-        if not any(_defines(text, ours.functions) for text in texts if text is not None):
+def _why_not_moved(recorded: Service, program: Program) -> str:
+    """Accept a moved function: its previous module is in this program and no longer defines it."""
+    local = program.service
+    is_one_package = "." in recorded.program and _top(recorded) == _top(local)
+    has_same_root = recorded.host == local.host and _root(recorded) == _root(local)
+    if (is_one_package and not _is_general(local)) or has_same_root:
+        previous_path = f"{_root(local)}{_module_file(recorded)}"
+        sources = [
+            program.text(f"{previous_path}.py"),
+            program.text(f"{previous_path}/__init__.py"),
+        ]
+        if not any(_defines(source, program.functions) for source in sources if source is not None):
             return ""
     return "its function is in another module"
 
 
-def _defines(text: bytes, functions: Collection[str]) -> bool:
-    names = b"|".join(re.escape(each.rpartition(".")[2].encode()) for each in functions)
-    return re.search(rb"\bdef\s+(%b)\b|['\"](%b)['\"]" % (names, names), text) is not None
+def _defines(source: bytes, functions: Collection[str]) -> bool:
+    names = b"|".join(re.escape(name.rpartition(".")[2].encode()) for name in functions)
+    return re.search(rb"\bdef\s+(%b)\b|['\"](%b)['\"]" % (names, names), source) is not None
 
 
 def _root(service: Service) -> str:
-    """The folder from which its modules are imported."""
+    """Return the directory from which the service's modules are imported."""
     return _without_ending(service.file).removesuffix(_module_file(service))
 
 
@@ -138,7 +152,7 @@ def _is_general(service: Service) -> bool:
 
 
 def _is_installed(file: str) -> bool:
-    """The name of an installed package is not that of another one."""
+    """Return whether the file is in an installed package, whose name is unique."""
     return not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
 
 
@@ -146,7 +160,7 @@ _GENERAL = re.compile(
     "api|app|application|asgi|backend|celery|celery_app|cli|core|handler|index|jobs?|main|manage|"
     "models|program|project|run|sagas?|server|services?|src|start|tasks?|views|web|workers?|wsgi"
 )
-"""Modules are called that in any service."""
+"""Module names that are common to many services."""
 
 _RELEASES = re.compile(
     "blue|builds?|canary|current|deploys?|green|latest|new|next|old|prev|previous|rel|releases?|"
@@ -155,16 +169,16 @@ _RELEASES = re.compile(
 
 
 def _place(service: Service) -> list[str]:
-    """The folders it lies in, without what tells releases apart: versions, dates, hashes."""
-    folders = (_without_release(part) for part in PurePath(service.file).parent.parts)
-    return [each for each in folders if each]
+    """Return the directories of the service's file, without versions, dates and hashes."""
+    directories = (_without_release(part) for part in PurePath(service.file).parent.parts)
+    return [directory for directory in directories if directory]
 
 
-def _without_release(folder: str) -> str:
-    parts = re.split(r"[-_.+]", folder.lower())
+def _without_release(directory: str) -> str:
+    parts = re.split(r"[-_.+]", directory.lower())
     words = [word for word in parts if not _RELEASES.fullmatch(word)]
     numbers = [word for word in words if word.isdigit()]
-    if len(numbers) > 1 or len(numbers) == len(words):  # a number alone may tell services apart
+    if len(numbers) > 1 or len(numbers) == len(words):  # a single number may distinguish services
         words = [word for word in words if not word.isdigit()]
     return "-".join(word for word in words if not _RELEASE.fullmatch(word))
 

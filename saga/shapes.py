@@ -1,9 +1,8 @@
-"""What the value of an event has to look like, as the journal tells those who send it.
+"""JSON schemas that let a sender validate the value of an event.
 
-A saga function that waits for an event says which type it expects, and its sender has no such
-class perhaps. So the journal keeps the type's JSON schema, and the sender builds a type like it,
-whose errors name the field. What the schema cannot say is let through: the saga function has the
-last word.
+The sender may not have the class that the saga function expects. The journal therefore stores the
+type's JSON schema, from which the sender builds an equivalent type whose errors name the field.
+Anything that the schema cannot express is accepted; the saga function does the final validation.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from syncpoint.coordinator.values.hints import reachable_classes
 from syncpoint.saga.masking import AFTER_VALIDATOR
 
 SHAPE_BYTES_MAX = 16 * 1024
-"""A longer one is not kept."""
+"""A larger schema is not recorded."""
 
 _PLAIN = {"string": str, "integer": int, "number": float, "boolean": bool, "null": None}
 _LAX = "x-lax"
@@ -35,14 +34,14 @@ _FORMAT_PATTERNS = {"email": "@", "uri": ":", "uuid": "[0-9a-fA-F-]{32}"}
 
 
 def shape_of(kind: Any) -> bytes:
-    """The shape of a type whose values can be recorded; nothing if it cannot be told."""
+    """Return the encoded JSON schema of a recordable type; empty if unavailable or too large."""
     try:
         schema = _pydantic_schema(kind) or msgspec.json.schema(kind, schema_hook=lambda _: {})
         _allow_combined_flags(schema, kind)
-        shape = msgspec.json.encode(schema)
+        encoded_schema = msgspec.json.encode(schema)
     except (TypeError, ValueError):
         return b""
-    return shape if len(shape) <= SHAPE_BYTES_MAX else b""
+    return encoded_schema if len(encoded_schema) <= SHAPE_BYTES_MAX else b""
 
 
 def _allow_combined_flags(schema: dict[str, Any], kind: Any) -> None:
@@ -105,16 +104,16 @@ def _schema_generator() -> Any:
     return Generator
 
 
-def class_tag(shape: bytes) -> str:
-    """Return the type tag of the pydantic class that a shape describes, or an empty string."""
-    return str(msgspec.json.decode(shape).get(_CLASS, "")) if shape else ""
+def class_tag(encoded_schema: bytes) -> str:
+    """Return the type tag of the pydantic class that a schema describes, or an empty string."""
+    return str(msgspec.json.decode(encoded_schema).get(_CLASS, "")) if encoded_schema else ""
 
 
-def misfit(shape: bytes, value: bytes) -> str:
-    """Why the value, as JSON, does not have this shape; nothing if it does."""
-    if not shape:
+def misfit(encoded_schema: bytes, value: bytes) -> str:
+    """Return why a JSON value violates the schema, or an empty string if it conforms."""
+    if not encoded_schema:
         return ""
-    schema = msgspec.json.decode(shape)
+    schema = msgspec.json.decode(encoded_schema)
     is_lax = bool(schema.get(_LAX))
     types = _Types(schema.get("$defs", {}), is_lax)
     choices = schema.get("anyOf") or schema.get("oneOf") if is_lax else None
@@ -129,9 +128,9 @@ def misfit(shape: bytes, value: bytes) -> str:
     return "; or ".join(reasons)
 
 
-def declared_parts(shape: bytes, value: Any) -> Any:
-    """Return plain data without the keys that the shape does not declare."""
-    root = msgspec.json.decode(shape)
+def declared_parts(encoded_schema: bytes, value: Any) -> Any:
+    """Return plain data without the keys that the schema does not declare."""
+    root = msgspec.json.decode(encoded_schema)
 
     def resolve(schema: Any) -> list[dict[str, Any]]:
         if not isinstance(schema, dict):
@@ -166,34 +165,34 @@ def declared_parts(shape: bytes, value: Any) -> Any:
 
 
 class _Types:
-    """Types by the parts of one schema; `Any` for all that is not said in a few words."""
+    """Builds msgspec types from the parts of one schema, using `Any` for unsupported constructs."""
 
-    def __init__(self, named: dict[str, Any], is_lax: bool) -> None:
+    def __init__(self, definitions: dict[str, Any], is_lax: bool) -> None:
         self._is_lax = is_lax
-        self._named = named
+        self._named = definitions
         self._open: set[str] = set()
-        """What is being built: a type that has itself in it is looked at once."""
+        """The definitions being built, so that a recursive type is expanded only once."""
 
     def of(self, schema: Any) -> Any:
         match schema:
             case {"$ref": str(reference)}:
                 return self._of_name(reference.rpartition("/")[2])
-            case {"enum": [*values]} if all(type(each) in (str, int) for each in values):
+            case {"enum": [*values]} if all(type(item) in (str, int) for item in values):
                 return Literal[tuple(values)]
             case {"const": str() | int() as value} if not isinstance(value, bool):
                 return Literal[value]
             case {"anyOf": [*choices]}:
-                return self._one_of([self.of(each) for each in choices])
+                return self._one_of([self.of(item) for item in choices])
             case {"type": "object", "properties": dict(fields)}:
                 return self._record(str(schema.get("title", "value")), fields, schema)
-            case {"type": "object", "additionalProperties": dict(inside)}:
-                return dict[str, self.of(inside)]  # type: ignore[misc]
-            case {"type": "array", "items": dict(inside)}:
-                return list[self.of(inside)]  # type: ignore[misc]
+            case {"type": "object", "additionalProperties": dict(inner_schema)}:
+                return dict[str, self.of(inner_schema)]  # type: ignore[misc]
+            case {"type": "array", "items": dict(inner_schema)}:
+                return list[self.of(inner_schema)]  # type: ignore[misc]
             case {"type": "array", "prefixItems": [*parts]}:
-                return tuple[tuple(self.of(each) for each in parts)]  # type: ignore[misc]
+                return tuple[tuple(self.of(item) for item in parts)]  # type: ignore[misc]
             case {"type": "string", "format": "decimal"}:
-                return Any  # a number may stand for it too
+                return Any  # a number is accepted too
             case {"type": str(name)} if name in _PLAIN:
                 return _lax_scalar(name, schema) if self._is_lax else _PLAIN[name]
             case {"type": "array" | "object" as name} if self._is_lax:
@@ -209,7 +208,7 @@ class _Types:
         return kind
 
     def _one_of(self, kinds: list[Any]) -> Any:
-        """Their union, if msgspec can tell them apart."""
+        """Return the union of the types, or `Any` if msgspec cannot distinguish them."""
         union: Any = Union.__getitem__(tuple(kinds))
         try:
             msgspec.json.Decoder(union)
@@ -220,14 +219,14 @@ class _Types:
     def _record(self, name: str, fields: dict[str, Any], schema: dict[str, Any]) -> Any:
         required = schema.get("required", ())
         return msgspec.defstruct(
-            "".join(each if each.isalnum() else "_" for each in name) or "value",
+            "".join(key if key.isalnum() else "_" for key in name) or "value",
             [
-                (f"field_{number}", self.of(inside))
-                if each in required
-                else (f"field_{number}", self.of(inside), None)
-                for number, (each, inside) in enumerate(fields.items())
+                (f"field_{number}", self.of(inner_schema))
+                if key in required
+                else (f"field_{number}", self.of(inner_schema), None)
+                for number, (key, inner_schema) in enumerate(fields.items())
             ],
-            rename={f"field_{number}": each for number, each in enumerate(fields)},
+            rename={f"field_{number}": key for number, key in enumerate(fields)},
             kw_only=True,
         )
 

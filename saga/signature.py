@@ -1,7 +1,7 @@
-"""A function of a service as sagas see it: its name, its kind, its annotations.
+"""Introspection of the application's steps, compensations and saga functions.
 
-Annotations are read at the definition. Where one names a class that is defined further down, they
-are read when they are first needed, and what is wrong with them is told then.
+Annotations are resolved at definition time. Forward references are resolved, and their errors
+reported, when they are first needed.
 """
 
 from __future__ import annotations
@@ -22,13 +22,16 @@ from syncpoint.saga.values import Parameters, Value
 
 
 class Function:
-    """`name` is what people and the journal call it, by default the function's own."""
+    """An application function with its name, signature and annotations.
+
+    `name` appears in messages and in the journal, and defaults to the function's own name.
+    """
 
     KIND = "function"
-    """What messages call it."""
+    """The noun for this kind of function in messages."""
 
     def __init__(self, function: Any, name: str | None = None) -> None:
-        """Raises `ConfigurationError` for what cannot be called, and for missing annotations."""
+        """Raise `ConfigurationError` for an unsupported callable or missing annotations."""
         if isinstance(function, classmethod):
             raise ConfigurationError(
                 f"{function.__func__.__qualname__}() is a classmethod, and its class cannot be "
@@ -37,23 +40,23 @@ class Function:
         is_static = isinstance(function, staticmethod)
         self.function: Callable[..., Any] = function.__func__ if is_static else function
         if isinstance(self.function, Function):
-            known = self.function
+            wrapper = self.function
             raise ConfigurationError(
-                f"{known.name}() is a {type(known).KIND} already: decorate another "
-                f"function, or {known.name}.function, which it was made of"
+                f"{wrapper.name}() is a {type(wrapper).KIND} already: decorate another "
+                f"function, or {wrapper.name}.function, which it was made of"
             )
         refuse_what_has_no_body(self.function)
-        place = getattr(self.function, "__qualname__", type(function).__name__)
-        self.place = f"{self.function.__module__}.{place}"
-        """Where it is written."""
-        own = place.rpartition("<locals>.")[2]
+        qualname = getattr(self.function, "__qualname__", type(function).__name__)
+        self.place = f"{self.function.__module__}.{qualname}"
+        """The module and qualified name of its definition."""
+        default_name = qualname.rpartition("<locals>.")[2]
         if not isinstance(name, str | None):
-            raise ConfigurationError(f"{own}(): name is {name!r}: give text")
-        self.name: str = name or own
+            raise ConfigurationError(f"{default_name}(): name is {name!r}: give text")
+        self.name: str = name or default_name
         self.shown = f"{self.name}()"
         self.is_coroutine = is_coroutine_function(self.function)
         self.signature = inspect.signature(self.function)
-        self.is_method = "." in own and not is_static and _begins_with_self(self.signature)
+        self.is_method = "." in default_name and not is_static and _begins_with_self(self.signature)
         if self.is_method:
             own_parameters = tuple(self.signature.parameters.values())[1:]
             self.signature = self.signature.replace(parameters=own_parameters)
@@ -65,14 +68,14 @@ class Function:
 
     @functools.cached_property
     def hints(self) -> dict[str, Any]:
-        """Its annotations; `NameError` while one of their names is not defined yet."""
+        """The resolved annotations. Raises `NameError` while a forward reference is undefined."""
         function = inspect.unwrap(self.function)
         hints = get_type_hints(function, localns=dict(self._names), include_extras=True)
         self._names = {}
         return hints
 
     def hints_now(self) -> dict[str, Any]:
-        """Its annotations; raises `ConfigurationError` if they cannot be read."""
+        """Return the resolved annotations. Raises `ConfigurationError` if that is impossible."""
         try:
             return self.hints
         except NameError as error:
@@ -83,9 +86,9 @@ class Function:
 
     def _refuse_missing_annotations(self) -> None:
         missing = [
-            f"parameter {each.name!r}"
-            for each in self.signature.parameters.values()
-            if each.annotation is each.empty
+            f"parameter {parameter.name!r}"
+            for parameter in self.signature.parameters.values()
+            if parameter.annotation is parameter.empty
         ]
         if self.signature.return_annotation is inspect.Signature.empty:
             missing.append("its result")
@@ -97,16 +100,16 @@ class Function:
 
 
 class RecordedFunction(Function):
-    """A function whose arguments and result are recorded; `objects` has that of a method."""
+    """A function whose arguments and result are recorded in the journal."""
 
-    def __init__(self, function: Any, objects: Objects, name: str | None = None) -> None:
-        """Raises `ConfigurationError` for types that cannot be recorded too."""
+    def __init__(self, function: Any, instances: Objects, name: str | None = None) -> None:
+        """Also raise `ConfigurationError` for types that cannot be recorded."""
         super().__init__(function, name)
         functools.update_wrapper(self, self.function, updated=())  # type: ignore[arg-type]
-        self.objects = objects
-        """Those of the `Sagas` that it was defined with."""
+        self.objects = instances
+        """The registered instances of the `Sagas` that defined this function."""
         self.replaced_by: RecordedFunction | None = None
-        """What was defined by the same name since: the journal means that one."""
+        """A later definition with the same name, to which the journal now refers."""
         self._owner: type = object
         try:
             self._read: tuple[Parameters, Value] | None = self._records(self.hints)
@@ -115,29 +118,30 @@ class RecordedFunction(Function):
 
     @functools.cached_property
     def parameters(self) -> Parameters:
-        """What it is called with."""
+        """The codec of the function's arguments."""
         return self._records_now()[0]
 
     @functools.cached_property
     def result(self) -> Value:
-        """What it returns, awaited."""
+        """The codec of the function's result."""
         return self._records_now()[1]
 
     def bind(self, arguments: bytes) -> Callable[[], Any]:
-        """The call of the function with these recorded arguments.
+        """Bind the function to recorded arguments.
 
-        Raises `TransactionError` if they do not fit any more, and `ConfigurationError` for a method
-        whose object this process does not have.
+        Raises:
+            TransactionError: The arguments no longer match the annotations.
+            ConfigurationError: The function is a method and no instance is registered.
         """
         args, kwargs = self.parameters.decode(arguments)
         return functools.partial(self.function, *self.itself(self), *args, **kwargs)
 
     def itself(self, function: Function) -> tuple[object, ...]:
-        """What a function of the same class gets before its arguments: `self`, for a method."""
+        """Return `(instance,)` if `function` is a method of the same class, otherwise `()`."""
         return (self.objects.of(self._owner, self.shown),) if function.is_method else ()
 
     def refuse_if_replaced(self) -> None:
-        """Raise `ConfigurationError` rather than run the other function of this name."""
+        """Raise `ConfigurationError` if a later function with the same name would run instead."""
         if self.replaced_by is not None:
             raise ConfigurationError(
                 f"two functions are named {self.name}: this one, in {self.place}, and a later one, "
@@ -149,7 +153,7 @@ class RecordedFunction(Function):
         self._owner = owner
 
     def _reach_through(self, instance: object) -> None:
-        """Look at the object on which a method is called."""
+        """Check that a method is accessed through the registered instance."""
         if instance is not None and self.is_method:
             self.objects.refuse_another(instance, self._owner, self.shown)
 

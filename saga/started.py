@@ -1,4 +1,4 @@
-"""What the caller of a saga holds, and how its end becomes a result or an exception."""
+"""The implementations of `Handle`, which turn a saga's outcome into a result or an exception."""
 
 from __future__ import annotations
 
@@ -34,17 +34,19 @@ from syncpoint.saga.working import NOTHING, current_step
 POLL_SECONDS_FIRST = 0.05
 POLL_SECONDS_MOST = 1.0
 POLL_SECONDS_HERE = 0.5
-"""While it is driven here: its end is told at once, and only what parks it must be looked for."""
+"""For a locally driven saga, whose end is reported directly; the poll only detects parking."""
 
 _T = TypeVar("_T")
 
 
 class Started:
-    """A saga that was started; see `saga.handles.Handle`.
+    """A `Handle` for one known run of a saga.
 
-    `saga` is its function, if this process has that; without it results come as plain data.
-    `given` is its caller's id, if there is one, and `saga_id` that in the log. `transaction` is the
-    one that it was started in, and begins with.
+    Args:
+        saga: The saga function, if this process defines it. Otherwise results are plain data.
+        caller_id: The id that the caller specified, if any.
+        saga_id: The id in the log.
+        transaction: The transaction whose commit starts the saga, if any.
     """
 
     def __init__(
@@ -52,7 +54,7 @@ class Started:
         engine: Callable[[], SagaEngine],
         definitions: Definitions,
         saga: SagaFunction[..., Any, Any] | None,
-        given: str | None,
+        caller_id: str | None,
         saga_id: str,
         run: RunId,
         transaction: GlobalTransaction | None = None,
@@ -60,7 +62,7 @@ class Started:
         self._engine = engine
         self._definitions = definitions
         self._saga = saga
-        self._given = given or saga_id
+        self._given = caller_id or saga_id
         self._id = saga_id
         self._run = run
         self._transaction = transaction
@@ -81,37 +83,37 @@ class Started:
             return await self._wait_for_result()
 
     async def _wait_for_result(self) -> Any:
-        pause, read = POLL_SECONDS_FIRST, Course()
+        interval, polled = POLL_SECONDS_FIRST, Course()
         while True:
             engine = self._engine()
-            is_here = self._run in engine.drivers
-            done = await engine.until_told(self._run, POLL_SECONDS_HERE if is_here else pause)
+            is_local = self._run in engine.drivers
+            done = await engine.until_told(self._run, POLL_SECONDS_HERE if is_local else interval)
             if done is not None:
                 return self._outcome(done)
             driver = engine.drivers.get(self._run)
             if driver is None:
-                read = await self._read(read)
-            course = read if driver is None else driver.core.course
-            if course.done is not None:
-                return self._outcome(course.done)
-            stands = driver is None or driver.core.is_written
-            if stands and course.state is State.FAILED_TO_COMPENSATE:
-                left = [
-                    f"{step.started.name} is parked" for step in course.left() if step.is_parked
+                polled = await self._read(polled)
+            state = polled if driver is None else driver.core.course
+            if state.done is not None:
+                return self._outcome(state.done)
+            is_durable = driver is None or driver.core.is_written
+            if is_durable and state.state is State.FAILED_TO_COMPENSATE:
+                remaining = [
+                    f"{step.started.name} is parked" for step in state.left() if step.is_parked
                 ]
-                raise self._failed(course.cause, (*left, *course.children.blocked.values()))
-            why = engine.why_left(self._run, read.entries) if driver is None else ""
-            if why or (driver is None and self._saga is None and read.parked):
-                raise self._stuck(f"it is parked, {read.parked}" if read.parked else why)
-            pause = min(pause * 2, POLL_SECONDS_MOST)
+                raise self._failed(state.cause, (*remaining, *state.children.blocked.values()))
+            reason = engine.why_left(self._run, polled.entries) if driver is None else ""
+            if reason or (driver is None and self._saga is None and polled.parked):
+                raise self._stuck(f"it is parked, {polled.parked}" if polled.parked else reason)
+            interval = min(interval * 2, POLL_SECONDS_MOST)
 
     async def status(self) -> State:
         self._refuse_before_its_commit()
         return (await self._read()).state
 
     async def doing(self) -> list[str]:
-        line = await self._timeline()
-        return [f"waits for a person: {line.parked}"] if line.parked else line.doing()
+        timeline = await self._timeline()
+        return [f"needs an operator: {timeline.parked}"] if timeline.parked else timeline.doing()
 
     async def progress(self) -> Any:
         return (await self._timeline()).progress
@@ -125,16 +127,16 @@ class Started:
             raise ConfigurationError(f"cancel({reason!r:.80}): say why: the reason is recorded")
         self._refuse_before_its_commit()
 
-        def judge(course: Course) -> Judgement:
-            ask = intervening.compensate if course.parked else intervening.cancel
-            return ask(course, "its caller", reason)
+        def judge(state: Course) -> Judgement:
+            action = intervening.compensate if state.parked else intervening.cancel
+            return action(state, "its caller", reason)
 
         engine = self._engine()
-        judged = await intervene(engine.journal, self._id, judge, engine.clock.now_ms)
-        if judged is None:
+        result = await intervene(engine.journal, self._id, judge, engine.clock.now_ms)
+        if result is None:
             raise self._forgotten()
-        if judged.contradicts:
-            raise TransactionError(f"saga {self._id} {judged.told}")
+        if result.contradicts:
+            raise TransactionError(f"saga {self._id} {result.told}")
         driver = engine.drivers.get(self._run)
         if driver is not None:
             await driver.look()
@@ -147,37 +149,37 @@ class Started:
             )
 
     async def _read(self, known: Course | None = None) -> Course:
-        """What its journal tells, behind what is known of it."""
+        """Read the saga's state, continuing from `known` if given."""
         journal = self._engine().journal
-        found: SagaRun | None = await journal.find_saga(self._id)
-        if found is None or found.start.run != self._run:
+        run: SagaRun | None = await journal.find_saga(self._id)
+        if run is None or run.start.run != self._run:
             return await self._read_end(journal)
-        course = known or Course()
-        if found.entries > course.entries:
-            course.take(await read_entries(journal, self._run, course.entries))
-        return course
+        state = known or Course()
+        if run.entries > state.entries:
+            state.take(await read_entries(journal, self._run, state.entries))
+        return state
 
     async def _read_end(self, journal: Journal) -> Course:
-        """All that is left once the journal is forgotten."""
-        left = await journal.forgotten_saga(self._id)
-        if left is None or left.start.run != self._run:
+        """Return the final state of a saga whose journal has been purged."""
+        run = await journal.forgotten_saga(self._id)
+        if run is None or run.start.run != self._run:
             raise self._forgotten()
-        course = Course()
-        course.done = end_of(left)
-        return course
+        state = Course()
+        state.done = end_of(run)
+        return state
 
     def _refuse_without_result(self) -> None:
-        """Raise `TransactionError` unless there never was one."""
+        """Raise `TransactionError` for a purged result, unless the function returns None anyway."""
         if self._saga is None or self._saga.hints_now()["return"] not in (None, type(None)):
             raise TransactionError(
                 f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
                 "result was kept for saga_retention: keep it yourself, or raise that setting"
             )
 
-    def _stuck(self, why: str) -> TransactionError:
+    def _stuck(self, reason: str) -> TransactionError:
         return TransactionError(
-            f"saga {self._id} does not go on in this process: {why}. `syncpoint sagas show "
-            f"{self._id}` says what can be done; then ask for its result again"
+            f"saga {self._id} cannot continue in this process: {reason}. `syncpoint sagas show "
+            f"{self._id}` lists the options; then ask for its result again"
         )
 
     def _forgotten(self) -> TransactionError:
@@ -186,7 +188,7 @@ class Started:
             "saga_retention, or the transaction that was to start it aborted"
         )
 
-    # Its end.
+    # Converting the outcome.
 
     def _outcome(self, done: Done) -> Any:
         if done.state is State.COMPLETED:
@@ -198,16 +200,19 @@ class Started:
         if done.state is State.COMPENSATED:
             cause = self._raised(done.cause)
             raise SagaCompensated(self._id, _told(done.cause)) from cause
-        left = [f"{each.step} was skipped by {each.by}: {each.reason}" for each in done.skipped]
-        raise self._failed(done.cause, tuple(left))
+        remaining = [
+            f"{skipped.step} was skipped by {skipped.by}: {skipped.reason}"
+            for skipped in done.skipped
+        ]
+        raise self._failed(done.cause, tuple(remaining))
 
-    def _failed(self, cause: Cause | None, left: tuple[str, ...]) -> CompensationFailed:
-        error = CompensationFailed(self._id, _told(cause), left)
+    def _failed(self, cause: Cause | None, remaining: tuple[str, ...]) -> CompensationFailed:
+        error = CompensationFailed(self._id, _told(cause), remaining)
         error.__cause__ = self._raised(cause)
         return error
 
     def _raised(self, cause: Cause | None) -> Exception | None:
-        """The exception that made it go back, itself where its step declares it."""
+        """Return the exception that caused compensation, as its own class if a step declares it."""
         if cause is None:
             return None
         step = self._definitions.steps.get(cause.step)
@@ -228,7 +233,7 @@ def _told(cause: Cause | None) -> str:
 
 
 class StartedBlocking:
-    """The same for a thread without an event loop; `wait` runs a coroutine where sagas run."""
+    """A `BlockingHandle` that runs a handle's methods on the coordinator's loop through `wait`."""
 
     def __init__(
         self, handle: Handle[Any], wait: Callable[[Coroutine[Any, Any, Any]], Any]

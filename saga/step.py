@@ -1,7 +1,7 @@
-"""Steps, as `@sagas.step` makes them. Their functions are unchanged: see `Step.function`.
+"""The wrapper that `@sagas.step` returns. The original function is its `function` attribute.
 
-Everything that can be seen at the definition is checked there; the rest when the sagas are opened,
-or when a step is first called.
+Everything that can be checked at definition time is checked then; the rest when the coordinator
+opens or the step is first called.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from syncpoint.saga.signature import RecordedFunction
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 R = TypeVar("R", covariant=True)
-"""What a call returns: the result, or from a coroutine function a coroutine with it."""
+"""The return type of a call: the result, or a coroutine of it for an async function."""
 C = TypeVar("C", contravariant=True)
-"""What the compensation gets first."""
+"""The type of the compensation's first parameter."""
 S = TypeVar("S")
 U = TypeVar("U")
 
 
 class StepFunction(RecordedFunction, Generic[P, R, C]):
-    """Called in a saga function it asks for the step, which the engine runs."""
+    """A saga step. Calling it in a saga function issues a command, which the engine executes."""
 
     KIND = "step"
 
     def __init__(
         self, function: Any, options: StepOptions, objects: Objects, name: str | None = None
     ) -> None:
-        """Raises `ConfigurationError` naming the function, the parameter and the fix."""
+        """Raise `ConfigurationError` if the function or the options are invalid."""
         super().__init__(function, objects, name)
         self.options = options.validate(self.shown)
         self.errors = Declared(options.errors, self.shown)
@@ -46,7 +46,7 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
         self.undo: Compensation | None = None
         self._is_checked = False
 
-    # For saga functions.
+    # Used by saga functions.
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         run = asyncio_compat.running_loop()
@@ -57,10 +57,10 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
             )
         self.refuse_if_replaced()
         self.check()
-        asked = run.perform(self, *self.parameters.encode(args, kwargs))
-        coroutine = run.handed_out.verb(self.name, asked)
-        answer: Any = coroutine if run.thread is None else run.thread.wait(coroutine)
-        return answer  # type: ignore[no-any-return]
+        pending = run.perform(self, *self.parameters.encode(args, kwargs))
+        coroutine = run.handed_out.verb(self.name, pending)
+        result: Any = coroutine if run.thread is None else run.thread.wait(coroutine)
+        return result  # type: ignore[no-any-return]
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> Self: ...
@@ -74,7 +74,7 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
         self._reach_through(instance)
         return self
 
-    # For services.
+    # Used at definition time.
 
     @overload
     def compensation(
@@ -87,27 +87,34 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
     ) -> Callable[Concatenate[S, C, Q], U]: ...
 
     def compensation(self, function: Any, /) -> Any:
-        """`@reserve.compensation` marks the function that undoes the step `reserve`.
+        """Register the function that undoes this step, as in `@reserve.compensation`.
 
-        It gets the step's result first, then the step's arguments. For a plain step the result is
-        `Unknown` when it is not known whether the step happened. It is called again until it
-        returns. The function itself stays unchanged. Raises `ConfigurationError` for a function
-        with other parameters.
+        Args:
+            function: Takes the step's result, followed by the step's arguments. For a plain step
+                the result is `Unknown` if the step may or may not have taken effect. It is retried
+                until it returns.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            ConfigurationError: The parameters do not match, or the step cannot have this
+                compensation.
         """
         if self.undo is not None:
             raise ConfigurationError(
                 f"{self.shown} has two compensations, {self.undo.shown} and another: keep one"
             )
         if self.kind.pivot or self.kind.harmless:
-            what = "the pivot, after which nothing is undone" if self.kind.pivot else "harmless"
-            raise ConfigurationError(f"{self.shown} is {what}: it has no compensation")
-        gets_unknown = self.kind.manner is Manner.PLAIN
-        self.undo = Compensation(function, self, gets_unknown=gets_unknown)
+            role = "the pivot, after which nothing is undone" if self.kind.pivot else "harmless"
+            raise ConfigurationError(f"{self.shown} is {role}: it has no compensation")
+        receives_unknown = self.kind.manner is Manner.PLAIN
+        self.undo = Compensation(function, self, gets_unknown=receives_unknown)
         self.kind = self.options.kind(compensatable=True)
         return function
 
     def check(self) -> None:
-        """Raise `ConfigurationError` for what is missing, or could not be read any earlier."""
+        """Raise `ConfigurationError` for a missing compensation or an invalid annotation."""
         if self._is_checked:
             return
         if self.undo is not None:
@@ -121,12 +128,16 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
         self.hints_now()
         self._is_checked = True
 
-    # For the engine.
+    # Used by the engine.
 
     def bind_compensation(self, result: bytes | None, arguments: bytes) -> Callable[[], Any]:
-        """The call that undoes it; `result` is None when nobody knows whether it happened.
+        """Bind the compensation to recorded values. `result` is None if the step's effect is
+        unknown.
 
-        Raises as `bind` does, and `ConfigurationError` if there is no compensation any more.
+        Raises:
+            ConfigurationError: The step no longer has a compensation, or its instance is not
+                registered.
+            TransactionError: The values no longer match the annotations.
         """
         if self.undo is None:
             raise ConfigurationError(f"{self.shown} has no compensation any more: write it again")

@@ -39,7 +39,7 @@ def close_abandoned() -> None:
 
 
 def _close_where(is_abandoned: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
-    pid = os.getpid()  # a forked child does not have the threads of ordinary saga functions
+    pid = os.getpid()  # a forked child lacks the threads of synchronous saga functions
     for function, (owner, loop) in _suspended.copy().items():
         if owner == pid and is_abandoned(loop) and _suspended.pop(function, None) is not None:
             function.put_aside()

@@ -1,8 +1,8 @@
-"""An ordinary saga function, in a thread that runs only while its event loop waits for it.
+"""Run a synchronous saga function in a thread, in lockstep with its event loop.
 
-So there is one step at a time and never two threads at work, and all that holds for coroutine
-functions holds for it too. It costs a thread for as long as the saga runs, and what blocks in it
-outside of steps blocks the process's other sagas.
+The thread runs only while the loop waits for it. There is thus one step at a time and no
+parallelism, and every guarantee for coroutine functions also applies. The function occupies a
+thread while it runs, and if it blocks outside a step it blocks the other sagas of the process.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ class _Ended:
 
 
 class Thread:
-    """`loop` runs `run`, in which `function` is called; `wait` is for the function."""
+    """Bridge between a synchronous saga function, which calls `wait`, and `loop`, which awaits
+    `run`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[[], Any]) -> None:
         self.context = copy_context()
@@ -43,9 +45,9 @@ class Thread:
         self._answers: SimpleQueue[_Ended] = SimpleQueue()
 
     async def run(self) -> Any:
-        """Call the function and await for it what it waits for; returns or raises what it does.
+        """Call the function in a new thread, await its requests, and return or raise its outcome.
 
-        Raises `RunsShort` if the system gives no thread.
+        Raises a shortage error if the system cannot create a thread.
         """
         thread = threading.Thread(target=self._call, name=f"syncpoint {self._loop!r}", daemon=True)
         try:
@@ -53,20 +55,20 @@ class Thread:
         except (RuntimeError, MemoryError) as error:
             raise RunsShort(str(error) or "no memory is left") from error
         while True:
-            wanted = self._wanted.get()
-            if isinstance(wanted, _Ended):
-                return wanted.result()
+            request = self._wanted.get()
+            if isinstance(request, _Ended):
+                return request.result()
             try:
-                answer = _Ended(await wanted, None)
+                response = _Ended(await request, None)
             except BaseException as error:  # GeneratorExit too: it ends the thread
-                answer = _Ended(None, error)
-            self._answers.put(answer)
+                response = _Ended(None, error)
+            self._answers.put(response)
 
     def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        """What the coroutine returns on the loop; called by the function, in its thread."""
+        """Await a coroutine on the loop and return its result. Called in the function's thread."""
         self._wanted.put(coroutine)
-        answer: _T = self._answers.get().result()
-        return answer
+        response: _T = self._answers.get().result()
+        return response
 
     def _call(self) -> None:
         asyncio_compat.set_running_loop(self._loop)  # steps look it up; no other loop can start

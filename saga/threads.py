@@ -1,9 +1,9 @@
-"""The threads of one process's sagas, in which their ordinary functions run.
+"""The threads in which synchronous steps and saga functions run.
 
-There are so many for steps, and as many for saga functions. A step waits until one is free. A saga
-function keeps its thread while it waits, until another one needs it: then the function that has
-waited for longest gives its up, and runs again from its start when it is to go on. A step
-that waits for another saga keeps its thread but frees its slot, which that saga may need.
+Steps and saga functions each have their own limit, of the same size. A step waits for a free slot.
+A saga function keeps its thread while it waits, until another function needs it: then the
+longest-waiting one is evicted, and is replayed when it has to continue. A step that waits for
+another saga keeps its thread but frees its slot, which that saga may need.
 """
 
 from __future__ import annotations
@@ -25,30 +25,32 @@ from syncpoint.coordinator.runtime.shortage import is_short
 logger = logging.getLogger("syncpoint.sagas")
 
 PATIENCE_SECONDS = 1.0
-"""If no step ends for so long while others wait, they may wait for each other: one more begins.
-The time doubles until one has ended."""
+"""If no step ends for this long while others queue, they may be deadlocked, so one more starts.
+
+The timeout doubles until a step has ended.
+"""
 PATIENCE_SECONDS_MOST = 60.0
 PAUSE_SECONDS = 0.05
-"""Before a thread is asked for again that the system has refused; it doubles."""
+"""Seconds before retrying after the system refused to create a thread. It doubles."""
 PAUSE_SECONDS_MOST = 1.0
 
 _T = TypeVar("_T")
 
 
 class Holder(Protocol):
-    """A saga function that keeps a thread."""
+    """A saga function that occupies a thread."""
 
     def put_aside(self) -> None:
-        """Give the thread up."""
+        """Release the thread."""
 
 
 class Threads:
-    """Used on one event loop."""
+    """Limits the threads of synchronous steps and saga functions. Used on one event loop."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, limit: int) -> None:
+        self._most = limit
         self._functions: dict[Holder, None] = {}
-        """Who has waited for longest comes first."""
+        """In least recently used order."""
         self._at_work = 0
         self._line: deque[asyncio.Future[None]] = deque()
         self._patience = PATIENCE_SECONDS
@@ -57,27 +59,27 @@ class Threads:
     # For saga functions.
 
     def hold(self, function: Holder) -> None:
-        """It is about to run: whoever has waited for longest makes room for it."""
+        """Reserve a thread for a function about to run, evicting the least recently used."""
         self._functions.pop(function, None)
         while len(self._functions) >= self._most:
             next(iter(self._functions)).put_aside()
         self._functions[function] = None
 
     def release(self, function: Holder) -> None:
-        """Its thread has ended."""
+        """Release the reservation of a function whose thread has ended."""
         self._functions.pop(function, None)
 
     def put_all_aside(self) -> None:
-        """The system gives no thread any more, so those that only wait give theirs up."""
+        """Evict all waiting functions, because the system cannot create more threads."""
         for function in list(self._functions):
             function.put_aside()
 
     # For steps.
 
     async def one(self) -> Worker:
-        """A thread for one call of a step, as soon as there is one."""
+        """Wait for a slot and return a new thread for one call of a step."""
         await self._acquire()
-        loop, pause, failures = asyncio.get_running_loop(), PAUSE_SECONDS, 0
+        loop, delay, failures = asyncio.get_running_loop(), PAUSE_SECONDS, 0
         try:
             while True:
                 try:
@@ -88,8 +90,8 @@ class Threads:
                     failures += 1
                     say_short(failures, "a step waits", error)
                 self.put_all_aside()
-                await asyncio.sleep(pause)
-                pause = min(pause * 2, PAUSE_SECONDS_MOST)
+                await asyncio.sleep(delay)
+                delay = min(delay * 2, PAUSE_SECONDS_MOST)
         except BaseException:
             self._ended()
             raise
@@ -99,14 +101,14 @@ class Threads:
         if self._at_work < self._most and not self._line:
             self._at_work += 1
             return
-        turn = asyncio.get_running_loop().create_future()
-        (self._line.appendleft if first else self._line.append)(turn)
+        waiter = asyncio.get_running_loop().create_future()
+        (self._line.appendleft if first else self._line.append)(waiter)
         if self._alarm is None:
             self._watch()
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
+            if waiter.done() and not waiter.cancelled():
                 self._ended()
             raise
 
@@ -118,9 +120,9 @@ class Threads:
 
     def _let_one_in(self) -> bool:
         while self._line:
-            turn = self._line.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._line.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 return True
         return False
 
@@ -139,7 +141,7 @@ class Threads:
 
 
 class Worker:
-    """A thread for one call. Raises what Python raises when the system refuses a thread.
+    """A thread for one call of a step. The constructor raises if the system refuses a thread.
 
     It starts with a slot. `acquire` takes a slot and `release` frees one, both on `loop`.
     """
@@ -160,23 +162,23 @@ class Worker:
         threading.Thread(target=self._work, name="syncpoint step", daemon=True).start()
 
     async def call(self, function: Callable[[], _T]) -> _T:
-        """What an ordinary function returns or raises, once.
+        """Run a synchronous function in the thread and return its result. Call this only once.
 
-        Who is cancelled stops waiting; the thread goes on, since nobody can stop it.
+        Cancellation ends the wait, but the thread keeps running because it cannot be stopped.
         """
         future: asyncio.Future[Callable[[], _T]] = self._loop.create_future()
         context = copy_context()
 
-        def end(answer: Callable[[], _T]) -> None:
+        def end(outcome: Callable[[], _T]) -> None:
             if not future.done():
-                future.set_result(answer)
+                future.set_result(outcome)
 
         def run() -> None:
             try:
-                answer: Callable[[], _T] = partial(_return, context.run(function))
+                outcome: Callable[[], _T] = partial(_return, context.run(function))
             except BaseException as error:
-                answer = partial(_raise, error)
-            self._tell(end, answer)
+                outcome = partial(_raise, error)
+            self._tell(end, outcome)
 
         self._wanted.put(run)
         return (await future)()
@@ -221,7 +223,7 @@ class Worker:
         self._free_slot()
 
     def dismiss(self) -> None:
-        """End it, unless it is at work: then it ends afterwards."""
+        """End the thread, after its call if one is running."""
         self._wanted.put(lambda: None)
 
     def _work(self) -> None:
@@ -229,15 +231,15 @@ class Worker:
         self._tell(self._ended)
 
     def _tell(self, call: Callable[..., None], *args: Any) -> None:
-        with suppress(RuntimeError):  # the loop has ended, and nobody waits any more
+        with suppress(RuntimeError):  # the loop is closed, so nothing waits for this
             self._loop.call_soon_threadsafe(call, *args)
 
 
-def say_short(failures: int, who: str, error: BaseException) -> None:
-    """Tell people what is short here, now and then."""
-    why = str(error) or type(error).__name__
-    message = "%s, since this process has run short: %s"
-    log_event(logger, retry_level(failures), "short", message, who, why, error=why)
+def say_short(failures: int, subject: str, error: BaseException) -> None:
+    """Log a resource shortage, at a level that depends on the number of failures."""
+    reason = str(error) or type(error).__name__
+    message = "%s because this process is short of resources: %s"
+    log_event(logger, retry_level(failures), "short", message, subject, reason, error=reason)
 
 
 def _return(value: _T) -> _T:

@@ -1,7 +1,7 @@
-"""What happened in a saga and when, for people: a reading of its journal.
+"""A read-only view of a saga's journal for operators.
 
-Needs neither the saga function nor the classes of its values, which are shown as the JSON that was
-recorded. Nothing here reads a clock or does I/O.
+It needs neither the saga function nor the classes of its values, which are shown as the recorded
+JSON. There is no clock or I/O. The structs are part of the HTTP API, including their class names.
 """
 
 from __future__ import annotations
@@ -51,17 +51,17 @@ ENCODED = "payloads are encoded: set payload_codec to see them"
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """An attempt that raised, and when that was noted."""
+    """A failed attempt, with the time at which it was recorded."""
 
     at_ms: int
     error: str
 
 
 class Work(msgspec.Struct):
-    """A step's own work, or its compensation.
+    """A step's forward action or its compensation.
 
-    `state` of a step: running, succeeded, refused (a declared error), failed, given up. Of a
-    compensation: running, parked, compensated, not needed, skipped.
+    The `state` of a step is running, succeeded, refused (a declared error), failed or given up.
+    That of a compensation is running, parked, compensated, not needed or skipped.
     """
 
     began_ms: int
@@ -82,7 +82,7 @@ class StepLine(Work, kw_only=True):
 
 
 class Said(msgspec.Struct, frozen=True):
-    """What a person has asked for."""
+    """An operator's action on a saga."""
 
     at_ms: int
     by: str
@@ -91,9 +91,10 @@ class Said(msgspec.Struct, frozen=True):
 
 
 class EventLine(msgspec.Struct):
-    """An event that was sent to the saga, by whom, and what became of it.
+    """An event that was sent to the saga, with its sender and its delivery state.
 
-    `state`: waiting until the saga function asks for it, received, or set aside, as it did not fit.
+    `state` is waiting (not yet requested by the saga function), received, or set aside (its value
+    was invalid).
     """
 
     at_ms: int
@@ -106,10 +107,11 @@ class EventLine(msgspec.Struct):
 
 
 class Timeline(msgspec.Struct):
-    """`cause` is why the saga went back, `parked` why it cannot go on by itself; or nothing.
+    """The history and current state of a saga.
 
-    `progress` is what the saga function has published last. While no step runs, `awaits` are the
-    events that it waits for, and `until_ms` is when it goes on by itself.
+    `cause` is the reason for compensation and `parked` the reason why an operator is needed; either
+    may be empty. `progress` is the latest value that the saga function published. While no step
+    runs, `awaits` lists the events that it waits for and `until_ms` is the time of its next timer.
     """
 
     state: State = State.RUNNING
@@ -131,20 +133,20 @@ class Timeline(msgspec.Struct):
     """True if the payload codec is missing here, so that only state and owner are known."""
 
     def doing(self) -> list[str]:
-        """What has begun and not ended, with how often it has failed; or what is waited for."""
-        doing = [ENCODED] if self.encoded else []
+        """Describe the running operations, their failure counts and what the saga waits for."""
+        activities = [ENCODED] if self.encoded else []
         for step in self.steps:
-            for what, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
+            for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
                 if work is not None and work.ended_ms is None:
                     failures = len(work.failures)
-                    doing.append(f"{what}, failed {failures} times" if failures else what)
-        doing += [f"waits for child saga {saga}" for saga in self.awaited_children]
+                    activities.append(f"{label}, failed {failures} times" if failures else label)
+        activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
         until = "" if self.until_ms is None else f" until {_shown_time(self.until_ms)}"
         if self.awaits:
-            doing.append(f"waits for event {' or '.join(self.awaits)}{until}")
+            activities.append(f"waits for event {' or '.join(self.awaits)}{until}")
         elif until:
-            doing.append(f"sleeps{until}")
-        return doing
+            activities.append(f"sleeps{until}")
+        return activities
 
 
 def _shown_time(at_ms: int) -> str:
@@ -155,15 +157,17 @@ def _shown_time(at_ms: int) -> str:
 
 
 def read_timeline(entries: Iterable[Entry]) -> Timeline:
-    """The timeline of a whole journal; raises `ProtocolError` for one that makes no sense."""
-    reader = _Reader()
+    """Build the timeline of a whole journal. Raises `ProtocolError` if it is inconsistent."""
+    builder = _Reader()
     for entry in entries:
         for event in entry.events:
-            reader.take(event, entry.clock_ms)
-    return reader.end()
+            builder.take(event, entry.clock_ms)
+    return builder.end()
 
 
 class _Reader:
+    """Builds a `Timeline` from journal events."""
+
     def __init__(self) -> None:
         self.course = Course()
         self.line = Timeline()
@@ -180,16 +184,19 @@ class _Reader:
                 )
             case Failed(step, operation, failure):
                 self._of(step, operation).failures.append(Failure(clock_ms, _shown(failure)))
-            case Ended(step, answer, ended_ms):
-                self._end(step, answer, ended_ms)
-            case CompensationStarted(step, result, answer=answer):
+            case Ended(step, outcome, ended_ms):
+                self._end(step, outcome, ended_ms)
+            case CompensationStarted(step, result, answer=outcome):
                 happened = GivenUp() if result is None else Result(result)
-                self._end(step, answer or happened, clock_ms)
+                self._end(step, outcome or happened, clock_ms)
                 self._steps[step].compensation = Work(clock_ms)
             case CompensationEnded(step, needed):
                 self._end(step, GivenUp(), clock_ms)
-                undo = self._undo(step, clock_ms)
-                undo.state, undo.ended_ms = "compensated" if needed else "not needed", clock_ms
+                compensation = self._undo(step, clock_ms)
+                compensation.state, compensation.ended_ms = (
+                    "compensated" if needed else "not needed",
+                    clock_ms,
+                )
             case Owner(member):
                 self.line.owner, self.line.owners = member, self.line.owners + bool(member)
             case Done():
@@ -209,65 +216,69 @@ class _Reader:
                 self.line.said.append(Said(clock_ms, by, "resume", reason))
             case Skipped(step, by, reason):
                 self.line.said.append(Said(clock_ms, by, f"skip {step}", reason))
-                undo = self._undo(step, clock_ms)
-                undo.state, undo.ended_ms = "skipped", clock_ms
+                compensation = self._undo(step, clock_ms)
+                compensation.state, compensation.ended_ms = "skipped", clock_ms
             case Sent(name, key, value, by):
                 line = EventLine(clock_ms, name, key, _value(value), by)
                 self._events.setdefault(event.id, line)
-            case Awaited(_, name, shape):
-                self._shapes.setdefault(name, set()).add(shape)
+            case Awaited(_, name, schema):
+                self._shapes.setdefault(name, set()).add(schema)
             case Validated(sent, value) if SECRET.encode() in value:
                 self._events[sent].value = _value(value)  # only this form marks the secrets
             case Received(_, sent):
                 self._events[sent].state = "received"
-            case SetAside(sent, why):
-                self._events[sent].state, self._events[sent].error = "set aside", why
+            case SetAside(sent, reason):
+                self._events[sent].state, self._events[sent].error = "set aside", reason
 
     def end(self) -> Timeline:
-        line, course = self.line, self.course
-        line.state, line.steps = course.state, list(self._steps.values())
-        parked = [each for each in course.steps.values() if each.is_parked and not each.undone]
+        timeline, state = self.line, self.course
+        timeline.state, timeline.steps = state.state, list(self._steps.values())
+        parked = [
+            candidate
+            for candidate in state.steps.values()
+            if candidate.is_parked and not candidate.undone
+        ]
         for step in parked:
-            undo = self._steps[step.id].compensation
-            if undo is not None:
-                undo.state = "parked"
-        line.parked = "" if course.done else course.parked or (line.parked if parked else "")
-        if course.done is None:
-            line.parked = line.parked or "; ".join(course.children.blocked.values())
-        if course.done is None and course.cause is not None:
-            attached = course.children.attached.values()
-            line.awaited_children = [saga for links in attached for saga in links]
-        line.events = list(self._events.values())
-        for event in line.events:
-            for shape in self._shapes.get(event.name, ()):
-                event.value = mask_by_schema(event.value, shape)
-        line.progress = None if course.progress is None else _value(course.progress)
-        if course.resting is not None and not line.parked:
-            line.awaits, line.until_ms = list(course.resting.events), course.resting.until_ms
-        return line
+            compensation = self._steps[step.id].compensation
+            if compensation is not None:
+                compensation.state = "parked"
+        timeline.parked = "" if state.done else state.parked or (timeline.parked if parked else "")
+        if state.done is None:
+            timeline.parked = timeline.parked or "; ".join(state.children.blocked.values())
+        if state.done is None and state.cause is not None:
+            attached = state.children.attached.values()
+            timeline.awaited_children = [saga for links in attached for saga in links]
+        timeline.events = list(self._events.values())
+        for event in timeline.events:
+            for schema in self._shapes.get(event.name, ()):
+                event.value = mask_by_schema(event.value, schema)
+        timeline.progress = None if state.progress is None else _value(state.progress)
+        if state.resting is not None and not timeline.parked:
+            timeline.awaits, timeline.until_ms = list(state.resting.events), state.resting.until_ms
+        return timeline
 
-    def _end(self, step: str, answer: StepAnswer, ended_ms: int) -> None:
-        """A step is over once it has its answer, or is undone without one."""
+    def _end(self, step: str, outcome: StepAnswer, ended_ms: int) -> None:
+        """Set a step's final state, unless it already has one."""
         line = self._steps[step]
         if line.ended_ms is not None:
             return
         line.ended_ms = ended_ms
-        match answer:
+        match outcome:
             case Result(value):
                 line.state, line.result = "succeeded", _value(value)
             case GivenUp():
                 line.state = "given up"
             case DeclaredError():
-                line.state, line.error = "refused", _shown(answer)
+                line.state, line.error = "refused", _shown(outcome)
             case StepFailure():
-                line.state, line.error = "failed", _shown(answer)
+                line.state, line.error = "failed", _shown(outcome)
 
     def _of(self, step: str, operation: Operation) -> Work:
         line = self._steps[step]
         return line if operation is Operation.STEP else line.compensation or line
 
     def _undo(self, step: str, clock_ms: int) -> Work:
-        """Its compensation, also one that never had to begin."""
+        """Return the step's compensation, creating it if it never had to start."""
         line = self._steps[step]
         line.compensation = line.compensation or Work(clock_ms)
         return line.compensation
@@ -281,7 +292,7 @@ class _Reader:
 def _value(data: bytes) -> Any:
     try:
         return to_plain(data)
-    except ValueError:  # whoever wrote it knows better; it is only to be shown
+    except ValueError:  # only displayed, so an unreadable value is not an error
         return repr(data)
 
 

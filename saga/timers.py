@@ -1,12 +1,12 @@
 """Match the timer firings in a journal to the timers of a saga function that may have changed.
 
-A *turn* is everything that the function does between two recorded answers. A timer is identified by
-the turn that set it, its kind and its duration, so timers that are added or removed elsewhere do
+A *turn* is everything that the function does between two recorded responses. A timer is identified
+by the turn that set it, its kind and its duration, so timers that are added or removed elsewhere do
 not affect it.
 
-A firing without such a timer may belong to one whose duration was changed. That is accepted only
-if the turns before and after the firing are otherwise as recorded. Journals of 0.1.0 and 0.2.0
-have only a timer's position; the recorded times show whether a firing needs that confirmation.
+A firing without such a timer may belong to one whose duration was changed. That is accepted only if
+the turns before and after the firing are otherwise as recorded. Journals of 0.1.0 and 0.2.0 have
+only a timer's position; the recorded times show whether a firing needs that confirmation.
 
 This module is pure: it reads no clock and does no I/O.
 """
@@ -37,7 +37,7 @@ RECORDED_PER_TURN_MAX = 1000
 
 EARLY_MS_MAX = 50
 EARLY_FRACTION_MAX = 0.001
-"""Alarms follow the monotonic clock, so a firing can be recorded slightly before its due time."""
+"""Timers follow the monotonic clock, so a firing can be recorded slightly before it is due."""
 
 
 class TimerMismatch(Exception):
@@ -318,9 +318,9 @@ def _changes(
 
 
 def _describe(timers: Sequence[Timer]) -> str:
-    shown = [f"a {timer.kind} of {timer.duration_ms / 1000:.10g} s" for timer in timers[:3]]
+    descriptions = [f"a {timer.kind} of {timer.duration_ms / 1000:.10g} s" for timer in timers[:3]]
     more = [f"{len(timers) - 3} more"] if len(timers) > 3 else []
-    return " and ".join(shown + more) or "no timer"
+    return " and ".join(descriptions + more) or "no timer"
 
 
 def _mismatch(difference: str) -> TimerMismatch:

@@ -30,22 +30,22 @@ from syncpoint.coordinator.values.scalars import is_scalar
 VALUE_BYTES_MAX = 64 * 1024
 
 DIGEST_BYTES = 6
-"""Two calls of one run with one digest are told apart by their order: a clash does no harm."""
+"""Calls with equal digests are distinguished by their order, so a collision is harmless."""
 
 
 class _DigestEssence(Essence):
     """Keeps digests equal across processes, and equal to those of a model that was revalidated."""
 
     def fields(self, record: Record, value: object) -> dict[str, Any]:
-        shown = super().fields(record, value)
+        fields = super().fields(record, value)
         if records.is_model(type(value)):
             annotations = field_annotations(Member(type(value)))
-            for name, item in shown.items():
+            for name, item in fields.items():
                 # Assignments and `model_copy` do not convert numbers.
                 if type(item) is int:
                     implied = describe(annotations[name]).implied
-                    shown[name] = implied(item) if implied in (float, Decimal) else item
-        return shown
+                    fields[name] = implied(item) if implied in (float, Decimal) else item
+        return fields
 
     def other(self, value: object) -> object:
         if isinstance(value, Enum):
@@ -63,7 +63,7 @@ _essence = _DigestEssence()
 
 
 def digest(value: object) -> str:
-    """Twelve hexadecimal digits for a value that can be recorded."""
+    """Return a digest of a recordable value, as twelve hexadecimal digits."""
     return blake2b(encode(_essence.of(value)), digest_size=DIGEST_BYTES).hexdigest()
 
 
@@ -73,29 +73,30 @@ class RecordedByNewerCode(TransactionError):
     The process leaves the saga, without parking it, to one that does.
     """
 
-    def __init__(self, what: str, error: UnknownToThisCode) -> None:
+    def __init__(self, subject: str, error: UnknownToThisCode) -> None:
         super().__init__(
-            f"{what} was recorded by another version of the code: {error}. A process that defines "
+            f"{subject} was recorded by another version of the code: {error}. A process "
+            "that defines "
             "it continues the saga; if it was removed, restore it until older sagas have ended"
         )
 
 
 class Value:
-    """One annotated type. `what` names the value in messages: "the result of reserve()"."""
+    """Codec for one annotated type. `subject` names it in messages: "the result of reserve()"."""
 
-    def __init__(self, kind: Any, what: str) -> None:
-        """Raises `ConfigurationError` if values of that type cannot be recorded."""
-        self._what = what
-        self._codec = make_codec(kind, what)
+    def __init__(self, kind: Any, subject: str) -> None:
+        """Raise `ConfigurationError` if values of this type cannot be recorded."""
+        self._what = subject
+        self._codec = make_codec(kind, subject)
 
     def encode(self, value: object, *, with_aliases: bool = False) -> bytes:
-        """Raises `TransactionError` for what does not fit the annotation, or is too large."""
+        """Encode a value. Raises `TransactionError` if it has the wrong type or is too large."""
         try:
             data = self._codec.encode(value, with_aliases=with_aliases).data
         except CodecError as error:
-            shown = _shown(value, self._codec)
+            description = _shown(value, self._codec)
             raise TransactionError(
-                f"{self._what}, {shown}, cannot be recorded as it is annotated: {error}"
+                f"{self._what}, {description}, cannot be recorded as it is annotated: {error}"
             ) from error
         return _checked(data, self._what)
 
@@ -118,37 +119,42 @@ class Value:
 
 
 class Parameters:
-    """The parameters of a function. Their arguments are recorded together, as one JSON object.
+    """Codec for a function's arguments, which are recorded together as one JSON object.
 
-    `name` is the function's in messages. `left_out` parameters at the beginning are none of a
-    call's, as `self` is.
+    `name` identifies the function in messages. The first `skip` parameters, such as `self`, are not
+    recorded.
     """
 
     def __init__(
-        self, signature: inspect.Signature, name: str, hints: Mapping[str, Any], left_out: int = 0
+        self, signature: inspect.Signature, name: str, hints: Mapping[str, Any], skip: int = 0
     ) -> None:
-        """Raises `ConfigurationError` naming the parameter that cannot be recorded."""
+        """Raise `ConfigurationError` naming a parameter that cannot be recorded."""
         self.name = name
-        self.all = tuple(signature.parameters.values())[left_out:]
+        self.all = tuple(signature.parameters.values())[skip:]
         self._signature = signature.replace(parameters=self.all)
-        self._positional = [each.name for each in self.all if each.kind is not each.KEYWORD_ONLY]
-        self._by_keyword = [each.name for each in self.all if each.kind is each.KEYWORD_ONLY]
+        self._positional = [
+            parameter.name for parameter in self.all if parameter.kind is not parameter.KEYWORD_ONLY
+        ]
+        self._by_keyword = [
+            parameter.name for parameter in self.all if parameter.kind is parameter.KEYWORD_ONLY
+        ]
         self._codecs: dict[str, Codec] = {}
         self._record = msgspec.defstruct(
             name.partition("(")[0].replace(".", "_"),
-            [self._field(each, hints) for each in self.all],
+            [self._field(parameter, hints) for parameter in self.all],
             kw_only=True,
         )
         self._codec = make_codec(self._record, f"the input of {name}")
 
     def _field(self, parameter: inspect.Parameter, hints: Mapping[str, Any]) -> tuple[Any, ...]:
-        what = f"parameter {parameter.name!r} of {self.name}"
+        subject = f"parameter {parameter.name!r} of {self.name}"
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             raise ConfigurationError(
-                f"{what} takes any number of arguments, which are recorded by name: give it a list "
+                f"{subject} takes any number of arguments, which are recorded by name: "
+                "give it a list "
                 "or a dict instead"
             )
-        self._codecs[parameter.name] = make_codec(hints[parameter.name], what)
+        self._codecs[parameter.name] = make_codec(hints[parameter.name], subject)
         field = (parameter.name, hints[parameter.name])
         default = parameter.default
         if default is parameter.empty:
@@ -156,10 +162,11 @@ class Parameters:
         return (*field, msgspec.field(default_factory=lambda: default))
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, str]:
-        """The arguments of a call, and their digest, in which those at their default do not count.
+        """Return the encoded arguments and their digest, which ignores arguments at their default.
 
-        Raises `TypeError` for a call that Python would refuse too, and `TransactionError` naming
-        the argument that does not fit its annotation, or that is too large.
+        Raises:
+            TypeError: The arguments do not match the signature.
+            TransactionError: An argument does not match its annotation, or is too large.
         """
         record = self._bind(args, kwargs)
         try:
@@ -169,7 +176,7 @@ class Parameters:
         return self._checked(data, record), digest(copy)
 
     def decode(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
-        """The arguments as the function is to be called with them; raises `TransactionError`."""
+        """Return the positional and keyword arguments. Raises `TransactionError` on a mismatch."""
         record = _decode(self._codec, data, f"the input of {self.name}")
         return (
             [getattr(record, name) for name in self._positional],
@@ -204,57 +211,59 @@ class Parameters:
         raise TypeError(f"{self.name} cannot be called like this")
 
     def _refusal(self, record: Any, error: Exception) -> TransactionError:
-        """Names the first argument that cannot be recorded by itself."""
+        """Create an error that names the first argument that cannot be encoded."""
         for parameter in self.all:
             value = getattr(record, parameter.name)
             try:
                 self._codecs[parameter.name].encode(value)
-            except CodecError as own:
-                shown = _shown(value, self._codecs[parameter.name])
+            except CodecError as argument_error:
+                description = _shown(value, self._codecs[parameter.name])
                 return TransactionError(
-                    f"argument {parameter.name!r} of {self.name}, {shown}, cannot be "
-                    f"recorded as it is annotated: {own}"
+                    f"argument {parameter.name!r} of {self.name}, {description}, cannot be "
+                    f"recorded as it is annotated: {argument_error}"
                 )
         return TransactionError(f"the input of {self.name} cannot be recorded: {error}")
 
     def _checked(self, data: bytes, record: Any) -> bytes:
-        """Names the largest argument if they are too large together."""
+        """Return `data`, or raise an error that names the largest argument if it is too large."""
         if len(data) <= VALUE_BYTES_MAX:
             return data
         name = max(self._codecs, key=lambda n: len(self._codecs[n].encode(getattr(record, n)).data))
-        what = f"the input of {self.name}, most of it argument {name!r},"
-        return _checked(data, what)
+        subject = f"the input of {self.name}, most of it argument {name!r},"
+        return _checked(data, subject)
 
 
-def make_codec(kind: Any, what: str) -> Codec:
+def make_codec(kind: Any, subject: str) -> Codec:
     """Return the codec of a type; raise `ConfigurationError` if its values cannot be recorded."""
     try:
         return Codec(kind)
     except UnsupportedClass as error:
         raise ConfigurationError(
-            f"{what} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
+            f"{subject} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
             "open connections and files inside the step, by a name that it is given"
         ) from None
     except (TypeError, NameError) as error:
         raise ConfigurationError(
-            f"{what} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; the classes "
+            f"{subject} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
+            "the classes "
             "of a union have to be told apart, as tagged msgspec structs and pydantic models are"
         ) from error
 
 
-def _decode(codec: Codec, data: bytes, what: str, ignore_unknown: bool = False) -> Any:
+def _decode(codec: Codec, data: bytes, subject: str, ignore_unknown: bool = False) -> Any:
     try:
         return codec.decode(data, ignore_unknown=ignore_unknown)
     except UnknownToThisCode as error:
-        raise RecordedByNewerCode(what, error) from error
+        raise RecordedByNewerCode(subject, error) from error
     except CodecError as error:
-        raise _outgrown(what, error) from error
+        raise _outgrown(subject, error) from error
 
 
-def _checked(data: bytes, what: str) -> bytes:
+def _checked(data: bytes, subject: str) -> bytes:
     if len(data) > VALUE_BYTES_MAX:
         raise TransactionError(
-            f"{what} has {len(data)} bytes, and a saga records at most {VALUE_BYTES_MAX}: pass an "
+            f"{subject} has {len(data)} bytes, and a saga records at most "
+            f"{VALUE_BYTES_MAX}: pass an "
             "id and read the rest by it"
         )
     return data
@@ -266,8 +275,8 @@ def _shown(value: object, codec: Codec) -> str:
     return f"a {type(value).__name__} ({value!r:.80})"
 
 
-def _outgrown(what: str, error: Exception) -> TransactionError:
+def _outgrown(subject: str, error: Exception) -> TransactionError:
     return TransactionError(
-        f"{what} was recorded by an older program and does not fit its annotation any more: "
+        f"{subject} was recorded by an older program and does not fit its annotation any more: "
         f"{error}. Give new fields a default, and keep old ones until older sagas have ended"
     )

@@ -1,6 +1,7 @@
-"""What the code of a saga function asks in place of the clock, of chance, and of its own version.
+"""The API for code inside a saga function: time, randomness, events, progress and versions.
 
-The answers are the same at every replay. Each raises `TransactionError` outside a saga function.
+The results are the same at every replay. Each function raises `TransactionError` outside a saga
+function.
 """
 
 from __future__ import annotations
@@ -23,58 +24,92 @@ PROGRESS_BYTES_MAX = 4096
 
 
 def now() -> datetime:
-    """The time in UTC of the last answer that the saga function got; the same at every replay."""
+    """Get the saga's current time, which is the same at every replay.
+
+    Returns:
+        The UTC time of the last response that the saga function received.
+
+    Raises:
+        TransactionError: The caller is not a saga function.
+    """
     return datetime.fromtimestamp(_run("now").clock_ms / 1000, UTC)
 
 
 def random() -> float:
-    """A new random number from 0 up to 1; the same at every replay."""
+    """Generate a random number that is the same at every replay.
+
+    Returns:
+        A number in the range [0, 1).
+
+    Raises:
+        TransactionError: The caller is not a saga function.
+    """
     return _run("random").random.random()
 
 
 def uuid() -> UUID:
-    """A new random UUID; the same at every replay."""
+    """Generate a random UUID that is the same at every replay.
+
+    Returns:
+        A version 4 UUID.
+
+    Raises:
+        TransactionError: The caller is not a saga function.
+    """
     return UUID(int=_run("uuid").random.getrandbits(128), version=4)
 
 
 def sleep(seconds: float) -> None:
-    """`asyncio.sleep` for saga functions that are ordinary functions; it outlives a crash."""
-    run = _run("sleep")
-    if run.thread is None:
+    """Sleep durably in a synchronous saga function. Async ones use `asyncio.sleep`.
+
+    Args:
+        seconds: The duration. The timer survives a crash.
+
+    Raises:
+        TransactionError: The caller is not a synchronous saga function.
+    """
+    runner = _run("sleep")
+    if runner.thread is None:
         raise TransactionError("this saga function is a coroutine function: await asyncio.sleep()")
-    run.thread.wait(asyncio.sleep(seconds))
+    runner.thread.wait(asyncio.sleep(seconds))
 
 
 def event(name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
-    """See `Definitions.event`."""
-    run = _run("event")
-    waiting = run.handed_out.verb(f"event {name}", _event(run, name, kind, timeout))
-    return waiting if run.thread is None else run.thread.wait(waiting)
+    """Wait for an external event; see `Sagas.event`."""
+    runner = _run("event")
+    waiting = runner.handed_out.verb(f"event {name}", _event(runner, name, kind, timeout))
+    return waiting if runner.thread is None else runner.thread.wait(waiting)
 
 
-async def _event(run: Run, name: str, kind: Any, timeout: float | None) -> Any:
+async def _event(runner: Run, name: str, kind: Any, timeout: float | None) -> Any:
     check_event_name(name)
     if timeout is not None and not is_duration(timeout, SAGA_SECONDS_MAX):
         raise ConfigurationError(f"event {name}: timeout is {timeout!r}: give seconds above 0")
     expected = EventType(kind, name)
     try:
         async with asyncio.timeout(timeout):
-            return await run.event(name, expected)
+            return await runner.event(name, expected)
     except TimeoutError as error:
         raise TimeoutError(f"event {name} did not come within {timeout:.10g} s") from error
 
 
 def is_in_a_coroutine() -> bool:
-    """Whether the saga function that runs here is a coroutine function."""
+    """Return whether the running saga function is a coroutine function."""
     return _run("event").thread is None
 
 
 def progress(value: object) -> None:
-    """Publish how far a saga is: a few words, or a value. The latest is shown until its end.
+    """Publish the saga's progress for `Handle.progress`, `syncpoint sagas` and the dashboard.
 
-    `Handle.progress`, `syncpoint sagas` and the dashboard show it.
+    Args:
+        value: A few words or a small JSON-serializable value. The latest is shown until the saga
+            ends.
+
+    Raises:
+        TransactionError: The value is too large or not serializable, or the caller is not a saga
+            function.
     """
-    run = _run("progress")
+    runner = _run("progress")
     try:
         data = msgspec.json.encode(value, enc_hook=write_model)
     except (TypeError, ValueError, RecursionError) as error:
@@ -84,28 +119,38 @@ def progress(value: object) -> None:
             f"sagas.progress() got {len(data)} bytes, and takes {PROGRESS_BYTES_MAX}: give a few "
             "words, or a small value"
         )
-    run.tell(data)
+    runner.tell(data)
 
 
 async def version(name: str, newest: int = 1) -> int:
-    """Which version of its code a saga function is to follow, at a place that was changed.
+    """Choose the code version to follow at a point where the saga function was changed.
 
-    A saga that had passed this place before the call was added gets 0; every other one gets
-    `newest`. Within one saga the answer for a name stays the same, also after `newest` was raised.
+    Within one saga the result for a name never changes, even if `newest` is raised later.
+
+    Args:
+        name: Identifies the change.
+        newest: The current version, from 1.
+
+    Returns:
+        0 if the saga had passed this point before the call was added, otherwise `newest`.
+
+    Raises:
+        ConfigurationError: An argument is invalid.
+        TransactionError: The caller is not a saga function.
     """
-    run = _run("version")
+    runner = _run("version")
     if not isinstance(name, str) or type(newest) is not int or newest < 1:
         raise ConfigurationError(
             f"sagas.version({name!r}, {newest!r}): give a name, and a whole number from 1 on"
         )
-    return await run.version(name, newest)
+    return await runner.version(name, newest)
 
 
-def _run(verb: str) -> Run:
-    run = asyncio_compat.running_loop()
-    if not isinstance(run, Run):
+def _run(method: str) -> Run:
+    runner = asyncio_compat.running_loop()
+    if not isinstance(runner, Run):
         raise TransactionError(
-            f"sagas.{verb}() answers a saga function, and none is running here: steps and other "
-            "code use the ordinary ones"
+            f"sagas.{method}() is only available in a saga function, and none is running here: "
+            "steps and other code use the standard library"
         )
-    return run
+    return runner

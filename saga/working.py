@@ -1,6 +1,6 @@
-"""The step, or the compensation, that the calling task or thread runs: what its code may ask.
+"""The context of the running step or compensation, and the API that its code can use.
 
-It is carried by a context variable, as the running transaction is.
+Like the current transaction, it is stored in a context variable.
 """
 
 from __future__ import annotations
@@ -25,20 +25,19 @@ from syncpoint.saga.threads import Worker
 from syncpoint.saga.values import Value
 
 NOTHING = b"null"
-"""What a function returns that returns nothing, as it is recorded."""
+"""The encoded form of a None result."""
 
 _working: ContextVar[Working | None] = ContextVar("syncpoint_step", default=None)
 
 
 class NeverAwaited(TransactionError):
-    """A step, or a compensation, called something without `await`, which never ran."""
+    """A step or compensation called a coroutine function without `await`, so it never ran."""
 
 
 class Working:
-    """One call of a step's function, or of its compensation.
+    """The context of one attempt of a step or of its compensation.
 
-    `name` is for people. `result` is the type of what a step behind a barrier keeps there; a
-    compensation keeps nothing.
+    `name` is used in messages. `result` is the codec of the step's result; None for a compensation.
     """
 
     def __init__(
@@ -50,27 +49,27 @@ class Working:
         self.name = name
         self.result = result
         self.kept: bytes | None = None
-        """What the barrier has kept, once it was left."""
+        """The result stored in the barrier row, once the block has committed."""
         self.enter: Callable[[Any], Barrier] | None = None
-        """Opens the barrier; None for a step that has none."""
+        """Opens the barrier on a connection; None for a step without one."""
         self.time = AttemptTime(None)
         self.coordinator: Any = None
-        """Whose participants it works with."""
+        """The coordinator whose participants the step uses."""
         self.worker: Worker | None = None
         """The thread of a synchronous function."""
         self.marker: MarkerWriter | None = None
         self.has_returned = False
         self.has_entered = False
         self.forgotten = ""
-        """What its code called without `await`, and where."""
+        """Describes the first call without `await`, with its location."""
 
     def begin(self) -> None:
-        """From now on the calling task works at this, and whatever it begins."""
+        """Make this the context of the calling task and of the tasks that it creates."""
         _working.set(self)
-        go_on()  # also in a drained process, where the step would fail for nothing
+        go_on()  # exempt from draining, which would fail the step needlessly
 
     def refuse_unfinished(self, returned: object = None) -> None:
-        """Raise `NeverAwaited` if part of the work has not run, as what was `returned` perhaps."""
+        """Raise `NeverAwaited` if a call was not awaited or `returned` is a coroutine."""
         if inspect.iscoroutine(returned):
             returned.close()
             self.forgotten = f"{self.name} returned {returned.__qualname__}() without `await`"
@@ -81,30 +80,40 @@ class Working:
         return f"{self.run}/{self.step}/{operation}"
 
 
-def _tell_working(why: str) -> None:
-    working = _working.get()
-    if working is not None:
-        working.forgotten = working.forgotten or why
+def _tell_working(description: str) -> None:
+    context = _working.get()
+    if context is not None:
+        context.forgotten = context.forgotten or description
 
 
 unawaited.tell(_tell_working)
 
 
 def idempotency_key() -> str:
-    """A key for the running step or compensation, the same at every attempt and used nowhere else.
+    """Get the idempotency key of the running step or compensation.
 
-    Pass it to the services that the step calls, so that they do a repeated request only once.
-    Raises `TransactionError` outside a step.
+    Pass it to the services that the step calls, so that they execute a repeated request only once.
+
+    Returns:
+        A key that is the same for every attempt and is used nowhere else.
+
+    Raises:
+        TransactionError: No step or compensation is running.
     """
-    working = _current("idempotency_key")
-    return working.key(working.operation)
+    context = _current("idempotency_key")
+    return context.key(context.operation)
 
 
 def step_key() -> str:
-    """In a compensation: the `idempotency_key` that its step had.
+    """Get, in a compensation, the idempotency key that its step used.
 
-    When the step's result is `Unknown`, undo what carries this key, and nothing else. Raises
-    `TransactionError` outside a step.
+    If the step's result is `Unknown`, undo only what was done with this key.
+
+    Returns:
+        The step's `idempotency_key`.
+
+    Raises:
+        TransactionError: No step or compensation is running.
     """
     return _current("step_key").key(Operation.STEP)
 
@@ -115,30 +124,30 @@ def current_step() -> Working | None:
 
 
 def coordinator_here() -> Any:
-    """That of the running step, or compensation; raises `TransactionError` outside of one."""
+    """Return the running step's coordinator. Raises `TransactionError` outside a step."""
     return _current("lock").coordinator
 
 
 def run_here() -> RunId:
-    """The run of the saga whose step runs; raises `TransactionError` outside of one."""
+    """Return the run of the running step's saga. Raises `TransactionError` outside a step."""
     return _current("lock").run
 
 
 def refuse_unnamed(saga: str) -> None:
-    """Raise `ConfigurationError` if a saga is started in a step without an id, or a transaction.
+    """Raise `ConfigurationError` if called in a step, for a saga that has no id and no transaction.
 
-    The step may run again, and would start another one.
+    A retry of the step would start a second saga.
     """
-    working = _working.get()
-    if working is not None:
+    context = _working.get()
+    if context is not None:
         raise ConfigurationError(
-            f"{saga}() was started in {working.name}, which may run again and would start another "
+            f"{saga}() was started in {context.name}, which may run again and would start another "
             f"one: give it an id, {saga}.with_id(sagas.idempotency_key())"
         )
 
 
 def refuse_to_send(event: str, key: str | None) -> None:
-    """Raise `ConfigurationError` where an event could come twice, or though nothing was done."""
+    """Raise `ConfigurationError` where an event could be sent twice, or despite an abort."""
     function = getattr(asyncio_compat.running_loop(), "saga_function", None)
     if function is not None:
         raise ConfigurationError(
@@ -150,58 +159,74 @@ def refuse_to_send(event: str, key: str | None) -> None:
             f"event {event} was sent inside a transaction, and would come even if that aborts: "
             "send it when the transaction has committed"
         )
-    working = _working.get()
-    if working is not None and key is None:
+    context = _working.get()
+    if context is not None and key is None:
         raise ConfigurationError(
-            f"event {event} was sent in {working.name}, which may run again and would send it "
+            f"event {event} was sent in {context.name}, which may run again and would send it "
             "twice: give it a key, key=sagas.idempotency_key()"
         )
 
 
 def barrier(connection: Any) -> Row:
-    """`async with sagas.barrier(conn) as row:` around the work of a step with `barrier=`.
+    """Open the barrier of a step with `barrier=`: `async with sagas.barrier(conn) as row:`.
 
-    Use it once, first in the function, on a connection of the step's own to that database; in an
-    ordinary function use `with`. The block is one local transaction, which happens once. A repeat
-    leaves the block and the function at once, with the result that was kept. If the step returns
-    something, keep it with `row.result(value)`. Raises `TransactionError` outside a step.
+    Use it once, at the start of the function; a synchronous function uses `with`. The block is one
+    local transaction that takes effect exactly once. A repeated attempt leaves the block and the
+    function immediately, with the stored result. If the step returns a value, store it with
+    `row.result(value)`.
+
+    Args:
+        connection: The step's own connection to the barrier's database.
+
+    Returns:
+        A context manager for the block.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+        ConfigurationError: The step has no barrier, or has already opened it.
     """
-    working = _current("barrier")
-    if working.enter is None:
+    context = _current("barrier")
+    if context.enter is None:
         raise ConfigurationError(
-            f"{working.name} has no barrier: name the database with @sagas.step(barrier=...)"
+            f"{context.name} has no barrier: name the database with @sagas.step(barrier=...)"
         )
-    if working.has_entered:
+    if context.has_entered:
         raise ConfigurationError(
-            f"{working.name} opens its barrier twice, and a step has one: do its work in one block"
+            f"{context.name} opens its barrier twice, and a step has one: do its work in one block"
         )
-    working.has_entered = True
-    return Row(working, working.enter(connection))
+    context.has_entered = True
+    return Row(context, context.enter(connection))
 
 
-def _current(verb: str) -> Working:
-    working = _working.get()
-    if working is None:
+def _current(method: str) -> Working:
+    context = _working.get()
+    if context is None:
         raise TransactionError(
-            f"sagas.{verb}() belongs to a step, and none runs here: call it in a function with "
+            f"sagas.{method}() belongs to a step, and none runs here: call it in a function with "
             "@sagas.step, or in its compensation"
         )
-    return working
+    return context
 
 
 class Row:
-    """The block of a barrier; see `barrier`."""
+    """The context manager that `sagas.barrier` returns."""
 
-    def __init__(self, working: Working, block: Barrier) -> None:
-        self._working = working
+    def __init__(self, context: Working, block: Barrier) -> None:
+        self._working = context
         self._block = block
         self._effect: Effect | None = None
         self._kept: bytes | None = None
 
     def result(self, value: Any) -> None:
-        """Keep what the step returns together with its work; the last one counts.
+        """Store the step's result atomically with its work. The last call wins.
 
-        Raises `TransactionError` for what does not fit the step's annotation.
+        Args:
+            value: The value that the step returns.
+
+        Raises:
+            TransactionError: The value does not match the step's annotation, or the call is outside
+                the block.
+            ConfigurationError: The caller is a compensation.
         """
         if self._effect is None:
             raise TransactionError("row.result() belongs inside the block of the barrier")
@@ -220,14 +245,14 @@ class Row:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        ending = self._incomplete() if error is None else error
-        if ending is None and self._working.marker is not None:
+        exit_error = self._incomplete() if error is None else error
+        if exit_error is None and self._working.marker is not None:
             try:
                 await self._working.marker.protect(self._kept)
             except BaseException as failure:  # rolls the block back, and is raised below
-                ending = failure
-        await self._block.__aexit__(type(ending) if ending else None, ending, traceback)
-        self._leave(error, ending)
+                exit_error = failure
+        await self._block.__aexit__(type(exit_error) if exit_error else None, exit_error, traceback)
+        self._leave(error, exit_error)
 
     def __enter__(self) -> Row:
         self._effect = self._block.__enter__()
@@ -239,17 +264,17 @@ class Row:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        ending = self._incomplete() if error is None else error
-        if ending is None and self._working.marker is not None:
+        exit_error = self._incomplete() if error is None else error
+        if exit_error is None and self._working.marker is not None:
             try:
                 self._working.marker.protect_blocking(self._kept)
             except BaseException as failure:  # rolls the block back, and is raised below
-                ending = failure
-        self._block.__exit__(type(ending) if ending else None, ending, traceback)
-        self._leave(error, ending)
+                exit_error = failure
+        self._block.__exit__(type(exit_error) if exit_error else None, exit_error, traceback)
+        self._leave(error, exit_error)
 
     def _incomplete(self) -> TransactionError | None:
-        """Why the block must not commit, since a repeat returns what is kept now; or None."""
+        """Return the error that must prevent the commit, or None. A retry could not repair it."""
         try:
             self._working.refuse_unfinished()
         except NeverAwaited as error:
@@ -260,13 +285,13 @@ class Row:
             self.result(None)
         except TransactionError:
             return ConfigurationError(
-                f"{self._working.name} kept no result in its barrier, where a repeat would look "
-                "for it: call row.result(value) with what it returns"
+                f"{self._working.name} stored no result in its barrier, where a retry would look "
+                "for it: call row.result(value) with its return value"
             )
         return None
 
-    def _leave(self, error: BaseException | None, ending: BaseException | None) -> None:
-        if ending is None:
+    def _leave(self, error: BaseException | None, exit_error: BaseException | None) -> None:
+        if exit_error is None:
             self._working.kept = self._kept or NOTHING
         elif error is None:
-            raise ending
+            raise exit_error
