@@ -29,7 +29,7 @@ class BarrierRow(msgspec.Struct, frozen=True):
     operation: str
 
 
-class OperationOver(BaseException):
+class OperationAlreadyFinished(BaseException):
     """Raised on entering a barrier whose operation has already happened or was closed.
 
     Derives from `BaseException` so that the step function does not catch it by accident. The saga
@@ -44,7 +44,7 @@ class OperationOver(BaseException):
         self.result = result
 
 
-class Effect(Protocol):
+class BarrierEffect(Protocol):
     """The handle that a step function receives on entering a barrier."""
 
     def result(self, value: bytes) -> None:
@@ -65,7 +65,7 @@ class Barrier(Protocol):
         ConfigurationError: On entry, if the connection is unsuitable.
     """
 
-    async def __aenter__(self) -> Effect: ...
+    async def __aenter__(self) -> BarrierEffect: ...
 
     async def __aexit__(
         self,
@@ -74,7 +74,7 @@ class Barrier(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def __enter__(self) -> Effect: ...
+    def __enter__(self) -> BarrierEffect: ...
 
     def __exit__(
         self,
@@ -84,7 +84,7 @@ class Barrier(Protocol):
     ) -> None: ...
 
 
-class Barriers(Protocol):
+class BarrierStore(Protocol):
     """The barrier rows of one database.
 
     Methods are called on the coordinator's event loop while the coordinator is open.
@@ -156,11 +156,18 @@ class Barriers(Protocol):
 
 
 @runtime_checkable
-class HasBarriers(Protocol):
+class BarrierProvider(Protocol):
     """A participant that can be passed as the `barrier` option of a saga step."""
 
     @property
     def name(self) -> str: ...
 
     @property
-    def barriers(self) -> Barriers: ...
+    def barriers(self) -> BarrierStore: ...
+
+
+# Aliases for the names of earlier releases.
+OperationOver = OperationAlreadyFinished
+Effect = BarrierEffect
+Barriers = BarrierStore
+HasBarriers = BarrierProvider

@@ -16,15 +16,15 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from syncpoint.coordinator.engine.engine import Engine
-from syncpoint.coordinator.engine.recovery import Round
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.recovery import SweepResult
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.locks.lock import BlockingLock
 from syncpoint.coordinator.model import Status
-from syncpoint.coordinator.runtime.threads import STILL_SECONDS, LoopThread, run_on
-from syncpoint.coordinator.transaction.context import refuse_block, refuse_on_a_running_loop
-from syncpoint.coordinator.transaction.decorator import name_of
-from syncpoint.coordinator.transaction.scope import BlockingScope
+from syncpoint.coordinator.runtime.threads import BLOCKED_LOOP_TIMEOUT, LoopThread, run_on_loop
+from syncpoint.coordinator.transaction.context import ensure_no_running_loop, wrong_context_manager
+from syncpoint.coordinator.transaction.decorator import get_function_name
+from syncpoint.coordinator.transaction.scope import BlockingTransactionScope
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator
@@ -43,12 +43,12 @@ class BlockingCoordinator:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._lock = threading.Lock()
-        self._own: LoopThread | None = None
-        self._process = 0
+        self._loop_thread: LoopThread | None = None
+        self._pid = 0
         self._closed = False
 
     if not TYPE_CHECKING:
-        __aenter__ = __aexit__ = refuse_block(
+        __aenter__ = __aexit__ = wrong_context_manager(
             "write `with coordinator.blocking:`, or `async with coordinator:` on an event loop"
         )
 
@@ -76,22 +76,22 @@ class BlockingCoordinator:
             LogUnavailable: The decision log did not respond.
             ConfigurationError: The log or a participant is misconfigured.
         """
-        refuse_on_a_running_loop("coordinator.blocking.open()")
+        ensure_no_running_loop("coordinator.blocking.open()")
         with self._lock:
             self._closed = False
             if self._was_forked:
-                self._own = None
-            self._open_own()
+                self._loop_thread = None
+            self._open_in_thread()
 
     def close(self) -> None:
         """Wait for transactions in phase two, then release all resources. Idempotent.
 
         Does not close a coordinator that was opened on the application's own event loop.
         """
-        refuse_on_a_running_loop("coordinator.blocking.close()")
+        ensure_no_running_loop("coordinator.blocking.close()")
         with self._lock:
             self._closed = True
-            loop_thread, self._own = (None if self._was_forked else self._own), None
+            loop_thread, self._loop_thread = (None if self._was_forked else self._loop_thread), None
             if loop_thread is None:
                 return
             atexit.unregister(self.close)
@@ -100,7 +100,7 @@ class BlockingCoordinator:
             finally:
                 loop_thread.stop()
 
-    def _loop(self) -> asyncio.AbstractEventLoop:
+    def _get_loop(self) -> asyncio.AbstractEventLoop:
         """Return the coordinator's event loop, opening the coordinator if necessary."""
         current_loop = self._coordinator.loop
         if current_loop is not None:
@@ -116,15 +116,15 @@ class BlockingCoordinator:
                     "own, with coordinator.blocking.open()"
                 )
             if self._coordinator.loop is None:
-                self._open_own()
-            loop_thread = self._own
+                self._open_in_thread()
+            loop_thread = self._loop_thread
         assert loop_thread is not None
         return loop_thread.loop
 
     @property
     def how_to_close(self) -> str:
         """A hint for error messages on how to close the coordinator, given how it was opened."""
-        if self._own is None:
+        if self._loop_thread is None:
             return (
                 "it can be open on only one event loop at a time. For calls from several threads "
                 "write synchronous functions (`def`), which work in any thread; or close it "
@@ -137,9 +137,9 @@ class BlockingCoordinator:
 
     @property
     def _was_forked(self) -> bool:
-        return self._own is not None and self._process != os.getpid()
+        return self._loop_thread is not None and self._pid != os.getpid()
 
-    def _open_own(self) -> None:
+    def _open_in_thread(self) -> None:
         if self._coordinator.loop is not None:
             return
         loop_thread = LoopThread("syncpoint")
@@ -148,12 +148,12 @@ class BlockingCoordinator:
         except BaseException:
             loop_thread.stop()
             raise
-        self._own, self._process = loop_thread, os.getpid()
+        self._loop_thread, self._pid = loop_thread, os.getpid()
         atexit.register(self.close)
 
     # Implementation of `LoopHost`, for synchronous transactions.
 
-    def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = STILL_SECONDS) -> _T:
+    def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = BLOCKED_LOOP_TIMEOUT) -> _T:
         """Run a coroutine on the coordinator's event loop, opening the coordinator if necessary.
 
         Args:
@@ -164,13 +164,13 @@ class BlockingCoordinator:
             The coroutine's result.
         """
         try:
-            loop = self._loop()
+            loop = self._get_loop()
         except BaseException:
             coroutine.close()
             raise
-        return run_on(loop, coroutine, seconds)
+        return run_on_loop(loop, coroutine, seconds)
 
-    def engine(self) -> Engine:
+    def engine(self) -> TransactionEngine:
         """Return the coordinator's engine. See `Coordinator.engine`."""
         return self._coordinator.engine()
 
@@ -182,7 +182,7 @@ class BlockingCoordinator:
         timeout: float | None = None,
         key: str | None = None,
         propagation: str = "required",
-    ) -> BlockingScope:
+    ) -> BlockingTransactionScope:
         """Create a transaction block: `with coordinator.blocking.transaction() as txn:`.
 
         Behaves like `Coordinator.transaction`, except that a thread cannot be cancelled: at the
@@ -199,7 +199,7 @@ class BlockingCoordinator:
         Raises:
             ConfigurationError: An argument is invalid.
         """
-        return BlockingScope(self, self._coordinator.options(timeout, key, propagation))
+        return BlockingTransactionScope(self, self._coordinator.options(timeout, key, propagation))
 
     @overload
     def transactional(self, function: F, /) -> F: ...
@@ -237,7 +237,8 @@ class BlockingCoordinator:
         def checked(target: F) -> F:
             if inspect.iscoroutinefunction(target):
                 raise ConfigurationError(
-                    f"{name_of(target)} is a coroutine function: use @coordinator.transactional"
+                    f"{get_function_name(target)} is a coroutine function: use "
+                    "@coordinator.transactional"
                 )
             return decorate(target)
 
@@ -259,7 +260,7 @@ class BlockingCoordinator:
         Raises:
             ConfigurationError: An argument is invalid.
         """
-        refuse_on_a_running_loop("coordinator.blocking.lock()")
+        ensure_no_running_loop("coordinator.blocking.lock()")
         times = self._coordinator.lock_times(ttl, wait)
         return BlockingLock(self._coordinator, names, *times)
 
@@ -276,7 +277,7 @@ class BlockingCoordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The decision log did not respond.
         """
-        return self._ask("status()", lambda: self._coordinator.status(transaction))
+        return self._call("status()", lambda: self._coordinator.status(transaction))
 
     def abort(self, transaction: str) -> Status:
         """Abort a transaction unless it is already decided. See `Coordinator.abort`.
@@ -291,11 +292,11 @@ class BlockingCoordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The abort may or may not be recorded. Retrying is safe.
         """
-        return self._ask("abort()", lambda: self._coordinator.abort(transaction))
+        return self._call("abort()", lambda: self._coordinator.abort(transaction))
 
     def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
-    ) -> Round:
+    ) -> SweepResult:
         """Run one recovery sweep now. See `Coordinator.recover`.
 
         Args:
@@ -308,8 +309,8 @@ class BlockingCoordinator:
         Raises:
             LogUnavailable: The decision log did not respond.
         """
-        return self._ask("recover()", lambda: self._coordinator.recover(progress, dry_run=dry_run))
+        return self._call("recover()", lambda: self._coordinator.recover(progress, dry_run=dry_run))
 
-    def _ask(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        refuse_on_a_running_loop(f"coordinator.blocking.{method}")
+    def _call(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        ensure_no_running_loop(f"coordinator.blocking.{method}")
         return self.run(call())

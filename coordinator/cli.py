@@ -27,13 +27,13 @@ from syncpoint.coordinator.commands.options import (
     ConfigFile,
     Json,
     Reason,
-    packages_of,
-    with_logs,
+    add_logging_options,
+    requires_extra,
 )
 from syncpoint.coordinator.commands.outbox import outbox_app
 from syncpoint.coordinator.commands.sagas import sagas_app
 from syncpoint.coordinator.commands.serve import serve
-from syncpoint.coordinator.commands.telling import speak, tell
+from syncpoint.coordinator.commands.telling import notify, set_message_format
 from syncpoint.coordinator.commands.worker import worker
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -41,8 +41,8 @@ from syncpoint.coordinator.errors import (
     TransactionError,
     one_line,
 )
-from syncpoint.coordinator.runtime.logs import Level
-from syncpoint.coordinator.runtime.logs import show as show_logs
+from syncpoint.coordinator.runtime.logs import LogLevel
+from syncpoint.coordinator.runtime.logs import configure_logging as show_logs
 
 PROGRAM = "syncpoint"
 EXIT_FAILED = 1
@@ -70,48 +70,50 @@ app.add_typer(sagas_app)
 app.add_typer(token_app)
 app.add_typer(audit_app)
 
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
+DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")
+]
 
-Transaction = Annotated[str, typer.Argument(metavar="ID", help="The transaction's id.")]
+TransactionArgument = Annotated[str, typer.Argument(metavar="ID", help="The transaction's id.")]
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line and return its exit code; the console script's entry point."""
-    signal.signal(signal.SIGTERM, _terminated)
+    signal.signal(signal.SIGTERM, _handle_sigterm)
     if isinstance(sys.stdout, TextIOWrapper):  # its encoding may lack characters that we print
         with suppress(OSError):  # the caller may have replaced the file with a pipe
             sys.stdout.reconfigure(errors="backslashreplace")
-    speak("text")  # until a command has read its options
+    set_message_format("text")  # until a command has read its options
     try:
         code = app(arguments, prog_name=PROGRAM, standalone_mode=False)
         print(end="", flush=True)  # `sys.stdout` is None if our caller closed it
         if code == EXIT_INTERRUPTED:  # Typer turns KeyboardInterrupt into this code
             raise KeyboardInterrupt
     except typer.TyperException as error:
-        return _failed(_with_hint(error), error.exit_code)
+        return _report_failure(_format_usage_error(error), error.exit_code)
     except (KeyboardInterrupt, typer.Abort):
-        return _failed(
+        return _report_failure(
             "interrupted; nothing is left running, and it can be run again", EXIT_INTERRUPTED
         )
     except ConfigurationError as error:
-        return _failed(str(error), EXIT_USAGE)
+        return _report_failure(str(error), EXIT_USAGE)
     except LogUnavailable as error:
-        return _failed(f"{error}; run `syncpoint check` to diagnose the log", EXIT_FAILED)
+        return _report_failure(f"{error}; run `syncpoint check` to diagnose the log", EXIT_FAILED)
     except TransactionError as error:
-        return _failed(str(error), EXIT_FAILED)
+        return _report_failure(str(error), EXIT_FAILED)
     except UnicodeEncodeError as error:  # undecodable argument bytes arrive as surrogates
         message = f"{error.object} is not UTF-8: correct it in the command or in the configuration"
-        return _failed(message, EXIT_USAGE)
+        return _report_failure(message, EXIT_USAGE)
     except BrokenPipeError:
-        return _nobody_reads()
+        return _discard_stdout()
     except OSError as error:
-        _nobody_reads()  # if stdout failed, Python would report it again at exit
-        return _failed(str(error), EXIT_FAILED)
+        _discard_stdout()  # if stdout failed, Python would report it again at exit
+        return _report_failure(str(error), EXIT_FAILED)
     return code if isinstance(code, int) else 0
 
 
 @app.callback(invoke_without_command=True)
-def _global(
+def _apply_global_options(
     context: typer.Context,
     show_version: Annotated[
         bool, typer.Option("--version", help="Print the version and exit.", is_eager=True)
@@ -147,7 +149,7 @@ def demo(
     with `kill -9` between the two commits, first with hand-written code and then with Syncpoint,
     and recovers. Exits 0 if every result was as expected, 1 if not.
     """
-    with packages_of("demo"):
+    with requires_extra("demo"):
         from syncpoint.coordinator.commands.demo import story
         from syncpoint.coordinator.commands.demo.cluster import story as story_of_cluster
 
@@ -164,7 +166,7 @@ app.command()(worker)
 def recover(
     config: ConfigFile = None,
     application: Application = None,
-    dry_run: DryRun = False,
+    dry_run: DryRunOption = False,
     wait: Annotated[
         float,
         typer.Option(
@@ -185,9 +187,11 @@ def recover(
     attention.
     """
     from syncpoint.coordinator.commands.recover import run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return run(load_used(config, application), dry_run=dry_run, wait=wait, as_json=json)
+    return run(
+        load_with_existing_log(config, application), dry_run=dry_run, wait=wait, as_json=json
+    )
 
 
 @app.command("list")
@@ -221,16 +225,16 @@ def list_transactions(
     long running actions are listed at the end.
     """
     from syncpoint.coordinator.commands.list_transactions import parse_state, run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
     state_filter = parse_state(state)
-    coordinator = load_used(config, application)
+    coordinator = load_with_existing_log(config, application)
     return run(coordinator, everything=everything, state=state_filter, as_json=json)
 
 
 @app.command()
 def show(
-    transaction: Transaction,
+    transaction: TransactionArgument,
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
@@ -245,21 +249,21 @@ def show(
     Exits 0, or 5 when the id is not found.
     """
     from syncpoint.coordinator.commands.show import run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return run(load_used(config, application), transaction, as_json=json)
+    return run(load_with_existing_log(config, application), transaction, as_json=json)
 
 
 @app.command()
 def resolve(
-    transaction: Transaction,
+    transaction: TransactionArgument,
     verdict: Annotated[str, typer.Argument(metavar="abort|commit|rollback")],
     reason: Reason,
     branch: Annotated[
         str | None,
         typer.Option("--branch", metavar="B", help="The id of the quarantined branch to resolve."),
     ] = None,
-    dry_run: DryRun = False,
+    dry_run: DryRunOption = False,
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
@@ -275,17 +279,17 @@ def resolve(
     request contradicts a recorded decision.
     """
     from syncpoint.coordinator.commands.resolve import run
-    from syncpoint.coordinator.commands.target import load_used
-    from syncpoint.coordinator.commands.words import person
-    from syncpoint.coordinator.operating.resolving import read_order
+    from syncpoint.coordinator.commands.target import load_with_existing_log
+    from syncpoint.coordinator.commands.words import operator_name
+    from syncpoint.coordinator.operating.resolving import parse_order
 
-    order = read_order(transaction, verdict, branch, reason, by=person(), dry_run=dry_run)
-    return run(load_used(config, application), order, as_json=json)
+    order = parse_order(transaction, verdict, branch, reason, by=operator_name(), dry_run=dry_run)
+    return run(load_with_existing_log(config, application), order, as_json=json)
 
 
 @app.command()
 def forget(
-    transaction: Transaction,
+    transaction: TransactionArgument,
     reason: Reason,
     config: ConfigFile = None,
     application: Application = None,
@@ -301,9 +305,9 @@ def forget(
     transaction.
     """
     from syncpoint.coordinator.commands.forget import run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return run(load_used(config, application), transaction, reason, as_json=json)
+    return run(load_with_existing_log(config, application), transaction, reason, as_json=json)
 
 
 @app.command()
@@ -333,9 +337,14 @@ def drain(
     cannot move the log: use `log copy`.
     """
     from syncpoint.coordinator.commands.drain import run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return run(load_used(config, application), timeout=timeout, as_json=json, keep_log=keep_log)
+    return run(
+        load_with_existing_log(config, application),
+        timeout=timeout,
+        as_json=json,
+        keep_log=keep_log,
+    )
 
 
 @app.command()
@@ -372,27 +381,27 @@ _groups = (app, log_app, outbox_app, barrier_app, locks_app, sagas_app, token_ap
 for _group in _groups:
     for _command in _group.registered_commands:
         if _command.callback is not None:
-            _usual: Level = "info" if _command.callback is serve else "warning"
-            _command.callback = with_logs(_command.callback, _usual)
+            _usual: LogLevel = "info" if _command.callback is serve else "warning"
+            _command.callback = add_logging_options(_command.callback, _usual)
 
 
-def _failed(message: str, code: int) -> int:
-    tell(message)
+def _report_failure(message: str, code: int) -> int:
+    notify(message)
     return code
 
 
-def _with_hint(error: typer.TyperException) -> str:
+def _format_usage_error(error: typer.TyperException) -> str:
     context: Any = getattr(error, "ctx", None)
     path = context.command_path if context is not None else PROGRAM
     return f"{one_line(error.format_message()).rstrip('.')}; see `{path} --help`"
 
 
-def _terminated(number: int, frame: FrameType | None) -> NoReturn:
+def _handle_sigterm(number: int, frame: FrameType | None) -> NoReturn:
     """Exit through every `finally` block, as on Ctrl-C, so that no server is left running."""
     sys.exit(EXIT_TERMINATED)
 
 
-def _nobody_reads() -> int:
+def _discard_stdout() -> int:
     """Drop a stdout that can no longer be written, so that Python does not flush it at exit."""
     sys.stdout = None
     return EXIT_FAILED

@@ -23,12 +23,12 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
 
 _Table = TypeVar("_Table", bound=msgspec.Struct)
-Unenlisted = Literal["warn", "refuse", "allow"]
-SECONDS_MOST = 946_080_000
-PORT_MOST = 65_535
+UnenlistedPolicy = Literal["warn", "refuse", "allow"]
+MAX_SECONDS = 946_080_000
+MAX_PORT = 65_535
 _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
-_CHECKS = ("detect_missing_await", "detect_saga_io")
-_LRA = "/lra-coordinator"
+_DETECTION_SETTINGS = ("detect_missing_await", "detect_saga_io")
+_LRA_PATH = "/lra-coordinator"
 _PATH = re.compile(r"(/(?!\.+(/|$))[A-Za-z0-9_.~-]+)*")
 
 
@@ -67,7 +67,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The initial backoff before a failed phase two is retried. Doubles each time, with jitter."""
     retry_most: float = 5.0
     """The maximum backoff between such retries."""
-    unenlisted_work: Unenlisted = "warn"
+    unenlisted_work: UnenlistedPolicy = "warn"
     """The policy for writes that bypass the transaction: `warn`, `refuse` or `allow`."""
     detect_missing_await: bool = True
     """Whether a discarded coroutine fails its transaction or saga; uses a process-wide hook."""
@@ -89,24 +89,24 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise ConfigurationError(
                     f"setting {field} is {value!r}: give a whole number of {unit}"
                 )
-        if self.unenlisted_work not in get_args(Unenlisted):
+        if self.unenlisted_work not in get_args(UnenlistedPolicy):
             raise ConfigurationError(
                 f"setting unenlisted_work is {self.unenlisted_work!r}: give 'warn', 'refuse' or "
                 "'allow'"
             )
-        for field in _CHECKS:
+        for field in _DETECTION_SETTINGS:
             value = getattr(self, field)
             if not isinstance(value, bool):
                 raise ConfigurationError(f"setting {field} is {value!r}: give True or False")
         for field in self.__struct_fields__:
-            if field in ("unenlisted_work", *_CHECKS):
+            if field in ("unenlisted_work", *_DETECTION_SETTINGS):
                 continue
             value = getattr(self, field)
             if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
                 raise ConfigurationError(f"setting {field} is {value!r}: give seconds above 0")
-            if value > SECONDS_MOST:
+            if value > MAX_SECONDS:
                 raise ConfigurationError(
-                    f"setting {field} is {value!r}: give at most {SECONDS_MOST} seconds (30 years)"
+                    f"setting {field} is {value!r}: give at most {MAX_SECONDS} seconds (30 years)"
                 )
         if self.timeout > self.timeout_max:
             raise ConfigurationError(
@@ -133,7 +133,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def enabled_checks(settings: Settings) -> frozenset[str]:
     """Return the names of the `detect_...` settings that are on."""
-    return frozenset(name for name in _CHECKS if getattr(settings, name))
+    return frozenset(name for name in _DETECTION_SETTINGS if getattr(settings, name))
 
 
 class ParticipantConfig(msgspec.Struct, frozen=True):
@@ -144,7 +144,7 @@ class ParticipantConfig(msgspec.Struct, frozen=True):
     options: Mapping[str, Any]
 
 
-class Serve(msgspec.Struct, frozen=True):
+class ServerConfig(msgspec.Struct, frozen=True):
     """The `[serve]` table: the daemon's HTTP address and access rules."""
 
     host: str = "127.0.0.1"
@@ -176,7 +176,7 @@ class Serve(msgspec.Struct, frozen=True):
     lra_ca: str = ""
     """A PEM file of certificate authorities to trust for LRA callbacks, besides the system's."""
 
-    def validate(self) -> Serve:
+    def validate(self) -> ServerConfig:
         """Check the fields.
 
         Returns:
@@ -185,22 +185,22 @@ class Serve(msgspec.Struct, frozen=True):
         Raises:
             ConfigurationError: A field is invalid.
         """
-        if not 0 <= self.port <= PORT_MOST:
-            raise ConfigurationError(f"serve.port is {self.port}: give 1 to {PORT_MOST}")
+        if not 0 <= self.port <= MAX_PORT:
+            raise ConfigurationError(f"serve.port is {self.port}: give 1 to {MAX_PORT}")
         if not self.requests_per_second > 0:
             raise ConfigurationError(
                 f"serve.requests_per_second is {self.requests_per_second}: give a number above 0"
             )
         for entry in self.proxies:
-            networks(entry)
+            parse_proxy_networks(entry)
         lra_url = self.lra_url.strip().rstrip("/")
         if lra_url and not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s?#]*)?", lra_url):
             raise ConfigurationError(
                 f"serve.lra_url is {self.lra_url!r}: give the address that clients use, such as "
                 "'http://lra.example/lra-coordinator'"
             )
-        if lra_url and not lra_url.endswith(_LRA):  # clients look for it in ids
-            lra_url += _LRA
+        if lra_url and not lra_url.endswith(_LRA_PATH):  # clients look for it in ids
+            lra_url += _LRA_PATH
         path = "/".join(("", *filter(None, self.path.strip().split("/"))))
         if _PATH.fullmatch(path) is None:
             raise ConfigurationError(
@@ -209,7 +209,7 @@ class Serve(msgspec.Struct, frozen=True):
             )
         return msgspec.structs.replace(self, path=path, lra_url=lra_url)
 
-    def located(self, beside: Path) -> Serve:
+    def located(self, beside: Path) -> ServerConfig:
         """Resolve the relative file paths of the table.
 
         Args:
@@ -223,7 +223,7 @@ class Serve(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, **resolved)
 
 
-def networks(entry: str) -> list[IPv4Network | IPv6Network]:
+def parse_proxy_networks(entry: str) -> list[IPv4Network | IPv6Network]:
     """Parse one entry of `serve.proxies`.
 
     Args:
@@ -261,22 +261,22 @@ class Config(msgspec.Struct, frozen=True):
     log: str
     participants: tuple[ParticipantConfig, ...]
     settings: Settings
-    serve: Serve
+    serve: ServerConfig
     payload_codec: str = ""
 
 
 KEYS = tuple(name for name in Config.__struct_fields__ if name != "path")
 
 
-_HOW_TO_WRITE = (
+_SYNTAX_HINT = (
     'A line is written like cluster = "shop", with text in straight quotes, and no key or '
     "[table] may appear twice"
 )
-_TEXTS = {
+_REQUIRED_STRINGS = {
     "cluster": 'the name of your group of services, such as cluster = "shop"',
     "log": 'where the decision log is, such as log = "sqlite:///syncpoint.db"',
 }
-_GIVE = {
+_TYPE_HINTS = {
     "int": "a whole number",
     "float": "a number",
     "str": "text in quotes",
@@ -297,12 +297,12 @@ def load(path: Path) -> Config:
     Raises:
         ConfigurationError: The file is unreadable or invalid. The message names file and field.
     """
-    raw = _tables_of(path)
-    with naming(path):
+    raw = _read_toml(path)
+    with errors_in_file(path):
         return _parse(path, _expand(raw, "", path.parent))
 
 
-def load_serve(path: Path) -> Serve:
+def load_serve(path: Path) -> ServerConfig:
     """Read only the `[serve]` table of a configuration file. Other keys are optional.
 
     Args:
@@ -314,13 +314,13 @@ def load_serve(path: Path) -> Serve:
     Raises:
         ConfigurationError: The file is unreadable or the table is invalid.
     """
-    raw = _tables_of(path)
-    with naming(path):
-        _refuse_unknown("", raw, KEYS)
-        return _serve(path, _expand({"serve": raw.get("serve", {})}, "", path.parent))
+    raw = _read_toml(path)
+    with errors_in_file(path):
+        _reject_unknown_keys("", raw, KEYS)
+        return _parse_serve(path, _expand({"serve": raw.get("serve", {})}, "", path.parent))
 
 
-def _tables_of(path: Path) -> dict[str, Any]:
+def _read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except FileNotFoundError as error:
@@ -330,13 +330,13 @@ def _tables_of(path: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"{path} is not in UTF-8: save it with that encoding") from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path}: {error}. {_HOW_TO_WRITE}") from error
+        raise ConfigurationError(f"{path}: {error}. {_SYNTAX_HINT}") from error
     except OSError as error:
         raise ConfigurationError(f"{path}: {error}") from error
 
 
 @contextmanager
-def naming(path: Path) -> Iterator[None]:
+def errors_in_file(path: Path) -> Iterator[None]:
     """Prefix any `ConfigurationError` raised in the block with `path`."""
     try:
         yield
@@ -345,9 +345,9 @@ def naming(path: Path) -> Iterator[None]:
 
 
 def _parse(path: Path, raw: dict[str, Any]) -> Config:
-    _refuse_unknown("", raw, KEYS)
-    for key, expected in _TEXTS.items():
-        _refuse_unless_text(key, expected, raw)
+    _reject_unknown_keys("", raw, KEYS)
+    for key, expected in _REQUIRED_STRINGS.items():
+        _require_string(key, expected, raw)
     tables = raw.get("participants", {})
     if not isinstance(tables, dict) or not all(
         isinstance(entry, dict) for entry in tables.values()
@@ -355,38 +355,40 @@ def _parse(path: Path, raw: dict[str, Any]) -> Config:
         raise ConfigurationError(
             "participants: each one has a table with its name, such as [participants.accounts]"
         )
-    participants = tuple(_participant(name, table) for name, table in tables.items())
-    settings = _read("settings", raw, Settings).validate()
-    log = _beside(path.parent, raw["log"])
+    participants = tuple(_parse_participant(name, table) for name, table in tables.items())
+    settings = _parse_table("settings", raw, Settings).validate()
+    log = _resolve_log_path(path.parent, raw["log"])
     if "payload_codec" in raw:
-        _refuse_unless_text("payload_codec", 'payload_codec = "shop.encryption:codec"', raw)
+        _require_string("payload_codec", 'payload_codec = "shop.encryption:codec"', raw)
     codec = raw.get("payload_codec", "")
-    return Config(path, raw["cluster"], log, participants, settings, _serve(path, raw), codec)
+    return Config(path, raw["cluster"], log, participants, settings, _parse_serve(path, raw), codec)
 
 
-def _serve(path: Path, raw: dict[str, Any]) -> Serve:
-    return _read("serve", raw, Serve).located(path.parent).validate()
+def _parse_serve(path: Path, raw: dict[str, Any]) -> ServerConfig:
+    return _parse_table("serve", raw, ServerConfig).located(path.parent).validate()
 
 
-def _refuse_unless_text(key: str, expected: str, raw: Mapping[str, Any]) -> None:
+def _require_string(key: str, expected: str, raw: Mapping[str, Any]) -> None:
     value = raw.get(key)
     if isinstance(value, str) and value.strip():
         return
     problem = f"is {value!r}" if key in raw else "is missing"
-    for heading, table in _tables(raw):
+    for heading, table in _walk_tables(raw):
         if key in table and key not in raw:
             problem = f"appears below [{heading}] and so belongs to that table"
     raise ConfigurationError(f"{key} {problem}: write {expected}, above the first [table]")
 
 
-def _tables(raw: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _walk_tables(
+    raw: Mapping[str, Any], prefix: str = ""
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
     for name, value in raw.items():
         if isinstance(value, dict):
             yield f"{prefix}{name}", value
-            yield from _tables(value, f"{prefix}{name}.")
+            yield from _walk_tables(value, f"{prefix}{name}.")
 
 
-def _beside(directory: Path, log: str) -> str:
+def _resolve_log_path(directory: Path, log: str) -> str:
     """Resolve a relative SQLite URL against the directory of the configuration file.
 
     Otherwise a command run from another directory would see an empty log, with nothing in doubt.
@@ -397,12 +399,12 @@ def _beside(directory: Path, log: str) -> str:
     )
 
 
-def _read(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
+def _parse_table(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
     """Parse the table `[name]`. Numbers may be strings, as they are from environment variables."""
     table = raw.get(name, {})
     if not isinstance(table, dict):
         raise ConfigurationError(f"{name} is {table!r}: write a table [{name}]")
-    _refuse_unknown(f"{name}.", table, kind.__struct_fields__)
+    _reject_unknown_keys(f"{name}.", table, kind.__struct_fields__)
     try:
         return msgspec.convert(table, kind, strict=False)
     except msgspec.ValidationError as error:
@@ -410,41 +412,45 @@ def _read(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
         field = re.split(r"\W", location)[0]
         expected = re.match(r"Expected `(\w+)", problem)
         choices = get_args(get_type_hints(kind)[field])
-        hint = _GIVE.get(expected[1], expected[1]) if expected else f"one of {', '.join(choices)}"
+        hint = (
+            _TYPE_HINTS.get(expected[1], expected[1])
+            if expected
+            else f"one of {', '.join(choices)}"
+        )
         raise ConfigurationError(f"{name}.{field} is {table[field]!r}: give {hint}") from error
 
 
-def _refuse_unknown(prefix: str, table: Mapping[str, Any], known: Collection[str]) -> None:
+def _reject_unknown_keys(prefix: str, table: Mapping[str, Any], known: Collection[str]) -> None:
     for key, value in table.items():
         if key not in known:
-            hint = _home_of(prefix, key, value) or did_you_mean(key, known)
+            hint = _misplaced_key_hint(prefix, key, value) or did_you_mean(key, known)
             raise ConfigurationError(f"unknown key {prefix + key!r}: {hint}")
 
 
-def _home_of(prefix: str, key: str, value: object) -> str:
+def _misplaced_key_hint(prefix: str, key: str, value: object) -> str:
     """Return a hint for a valid key in the wrong table, or an empty string."""
-    if prefix and key in (*_TEXTS, "payload_codec"):
+    if prefix and key in (*_REQUIRED_STRINGS, "payload_codec"):
         return "write it above the first [table]"
     if not prefix and isinstance(value, dict) and "kind" in value:
         return f"the table of a participant is called [participants.{key}]"
-    sections = {"settings": Settings, "serve": Serve}
+    sections = {"settings": Settings, "serve": ServerConfig}
     for name, kind in sections.items() if prefix.rstrip(".") in ("", *sections) else ():
         if key in kind.__struct_fields__:
             return f"it belongs to the table [{name}]"
     return ""
 
 
-def _participant(name: str, table: Mapping[str, Any]) -> ParticipantConfig:
+def _parse_participant(name: str, table: Mapping[str, Any]) -> ParticipantConfig:
     if not isinstance(table.get("kind"), str):
         problem = f"kind is {table['kind']!r}" if "kind" in table else "kind is missing"
         raise ConfigurationError(
             f'participants.{name}.{problem}: write for instance kind = "postgresql" (there are '
-            f"{', '.join(sorted(_kinds()))})"
+            f"{', '.join(sorted(_participant_kinds()))})"
         )
     return ParticipantConfig(name, table["kind"], {k: v for k, v in table.items() if k != "kind"})
 
 
-def _kinds() -> Mapping[str, EntryPoint]:
+def _participant_kinds() -> Mapping[str, EntryPoint]:
     return {
         entry_point.name: entry_point
         for entry_point in entry_points(group="syncpoint.participants")
@@ -489,12 +495,12 @@ def build(read: Config) -> list[Any]:
     Raises:
         ConfigurationError: The message names the file, the participant and the problem.
     """
-    with naming(read.path):
-        return [_build(participant) for participant in read.participants]
+    with errors_in_file(read.path):
+        return [_build_participant(participant) for participant in read.participants]
 
 
-def _build(participant: ParticipantConfig) -> Any:
-    kinds = _kinds()
+def _build_participant(participant: ParticipantConfig) -> Any:
+    kinds = _participant_kinds()
     prefix = f"participants.{participant.name}"
     if participant.kind not in kinds:
         hint = did_you_mean(participant.kind, sorted(kinds))
@@ -507,7 +513,7 @@ def _build(participant: ParticipantConfig) -> Any:
     _, *parameters = signature.parameters.values()
     # A factory that takes `**options` validates unknown options itself.
     if all(parameter.kind is not inspect.Parameter.VAR_KEYWORD for parameter in parameters):
-        _refuse_unknown(
+        _reject_unknown_keys(
             f"{prefix}.", participant.options, [parameter.name for parameter in parameters]
         )
     for parameter in parameters:
@@ -521,7 +527,7 @@ def _build(participant: ParticipantConfig) -> Any:
                 f"[{prefix}]"
             )
     options = {
-        key: _number_if_meant(f"{prefix}.{key}", value, signature.parameters.get(key))
+        key: _coerce_number(f"{prefix}.{key}", value, signature.parameters.get(key))
         for key, value in participant.options.items()
     }
     try:
@@ -530,7 +536,7 @@ def _build(participant: ParticipantConfig) -> Any:
         raise ConfigurationError(f"{prefix}: {error}") from error
 
 
-def _number_if_meant(field: str, value: Any, parameter: inspect.Parameter | None) -> Any:
+def _coerce_number(field: str, value: Any, parameter: inspect.Parameter | None) -> Any:
     """Convert a string for a numeric parameter, if possible. The adapter validates the value."""
     annotation = "" if parameter is None else str(parameter.annotation)
     kind = {"int": int, "float": float}.get(annotation.removesuffix(" | None"))
@@ -541,3 +547,12 @@ def _number_if_meant(field: str, value: Any, parameter: inspect.Parameter | None
     with suppress(ValueError):
         return kind(value)
     return value
+
+
+# Aliases for the names of earlier releases.
+Unenlisted = UnenlistedPolicy
+SECONDS_MOST = MAX_SECONDS
+PORT_MOST = MAX_PORT
+Serve = ServerConfig
+networks = parse_proxy_networks
+naming = errors_in_file

@@ -13,39 +13,39 @@ from typing import TYPE_CHECKING, Any, overload
 from syncpoint.coordinator import config
 from syncpoint.coordinator.blocking import BlockingCoordinator
 from syncpoint.coordinator.engine import status
-from syncpoint.coordinator.engine.engine import Engine, draw_member_id
-from syncpoint.coordinator.engine.measures import Measures
-from syncpoint.coordinator.engine.notes import LogNotes
-from syncpoint.coordinator.engine.opening import Joining, by_name, shown
-from syncpoint.coordinator.engine.recovery import Recovery, Round
+from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id
+from syncpoint.coordinator.engine.measures import CoordinatorStats
+from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.engine.opening import ParticipantRegistry, index_by_name, redacted_repr
+from syncpoint.coordinator.engine.recovery import RecoveryLoop, SweepResult
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.locks.lock import AsyncLock, check_seconds
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log, LogIdentity
-from syncpoint.coordinator.members.base import Members
+from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.model import Status, parse_transaction_id
-from syncpoint.coordinator.participant import Binding, NeedsParticipants, Participant
+from syncpoint.coordinator.participant import DependentParticipant, Participant, ParticipantBinding
 from syncpoint.coordinator.runtime import asyncio_compat, fork, process_hooks
 from syncpoint.coordinator.runtime.logs import log_event
 from syncpoint.coordinator.runtime.payloads import PayloadCodec, Payloads, import_codec
-from syncpoint.coordinator.runtime.standstill import Watch
+from syncpoint.coordinator.runtime.standstill import LoopWatchdog
 from syncpoint.coordinator.transaction.context import (
-    refuse_block,
-    refuse_in_a_saga_function,
-    refuse_lock_inside,
+    ensure_no_transaction_for_lock,
+    ensure_not_in_saga_function,
+    wrong_context_manager,
 )
-from syncpoint.coordinator.transaction.decorator import F, How, decorate
-from syncpoint.coordinator.transaction.hooks import Companion
+from syncpoint.coordinator.transaction.decorator import F, TransactionalOptions, decorate
+from syncpoint.coordinator.transaction.hooks import CoordinatorExtension
 from syncpoint.coordinator.transaction.keys import check_key
-from syncpoint.coordinator.transaction.locking import Locking
+from syncpoint.coordinator.transaction.locking import CallLocks
 from syncpoint.coordinator.transaction.propagation import Propagation
-from syncpoint.coordinator.transaction.scope import Options, Scope
+from syncpoint.coordinator.transaction.scope import TransactionOptions, TransactionScope
 from syncpoint.coordinator.transaction.unawaited import WARNING_HOOK
 
 logger = logging.getLogger("syncpoint.coordinator")
 
 
-_OPEN_ONCE = "open it once, around all that the program does, and not for every call"
+_OPEN_ONCE_HINT = "open it once, around all that the program does, and not for every call"
 
 
 class Coordinator:
@@ -79,7 +79,7 @@ class Coordinator:
     ) -> None:
         if not isinstance(cluster, str) or not cluster.strip() or "://" in cluster:
             raise ConfigurationError(
-                f"cluster is {shown(cluster)}: give the group of services a name"
+                f"cluster is {redacted_repr(cluster)}: give the group of services a name"
             )
         if not isinstance(settings, config.Settings | None):
             raise ConfigurationError(f"settings is {settings!r}: give Settings(...)")
@@ -87,24 +87,24 @@ class Coordinator:
         self.settings = (settings or config.Settings()).validate()
         self.log_url = log
         self.payloads = Payloads(payload_codec)
-        self._participants = by_name(participants)
+        self._participants = index_by_name(participants)
         for participant in self._participants.values():
-            if isinstance(participant, NeedsParticipants):
+            if isinstance(participant, DependentParticipant):
                 participant.meet(self._participants)
         open_log(log)  # reject an invalid URL now, not at the first request
-        self._engine: Engine | None = None
+        self._engine: TransactionEngine | None = None
         self._log: Log | None = None
-        self._joining: Joining | None = None
-        self._sweep: asyncio.Task[None] | None = None
-        self._recovery: Recovery | None = None
+        self._registry: ParticipantRegistry | None = None
+        self._recovery_task: asyncio.Task[None] | None = None
+        self._recovery: RecoveryLoop | None = None
         self.blocking = BlockingCoordinator(self)
         """The same API for synchronous callers."""
-        self.companions: list[Companion] = []
-        self.measures = Measures()
+        self.companions: list[CoordinatorExtension] = []
+        self.measures = CoordinatorStats()
         """Counters and timings. `coordinator.metrics` exports them to Prometheus."""
-        self._watch: Watch | None = None
-        self._taking = threading.Lock()
-        self._process = fork.number
+        self._watchdog: LoopWatchdog | None = None
+        self._open_lock = threading.Lock()
+        self._fork_generation = fork.number
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @classmethod
@@ -122,14 +122,14 @@ class Coordinator:
         """
         loaded = path if isinstance(path, config.Config) else config.load(Path(path))
         participants = config.build(loaded)
-        with config.naming(loaded.path):
+        with config.errors_in_file(loaded.path):
             options: dict[str, Any] = {"participants": participants, "settings": loaded.settings}
             if loaded.payload_codec:
                 options["payload_codec"] = import_codec(loaded.payload_codec, loaded.path.parent)
             return cls(loaded.log, cluster=loaded.cluster, **options)
 
     if not TYPE_CHECKING:  # hidden so that type checkers still flag a plain `with`
-        __enter__ = __exit__ = refuse_block(
+        __enter__ = __exit__ = wrong_context_manager(
             "write `async with coordinator:`, or `with coordinator.blocking:` in synchronous "
             "functions"
         )
@@ -150,7 +150,7 @@ class Coordinator:
         return {} if self._recovery is None else self._recovery.unreachable
 
     @property
-    def latest_round(self) -> Round | None:
+    def latest_round(self) -> SweepResult | None:
         """The result of the latest recovery sweep, or None until the first one has finished."""
         return None if self._recovery is None else self._recovery.latest
 
@@ -178,16 +178,16 @@ class Coordinator:
             ConfigurationError: The log or a participant is misconfigured. The message names the
                 fix.
         """
-        self._forget_parent()
-        if self._is_taken and self._is_on_a_dead_loop:
-            await self._leave_dead_loop()
-        log, members = self._take()
-        self._watch = Watch()
+        self._reset_after_fork()
+        if self._is_in_use and self._is_loop_closed:
+            await self._clean_up_closed_loop()
+        log, members = self._begin_opening()
+        self._watchdog = LoopWatchdog()
         try:
             process_hooks.register(self, config.enabled_checks(self.settings))
             WARNING_HOOK.install_if_enabled()
             identity = await log.open()
-            log.watch = self.measures.time
+            log.watch = self.measures.time_log_request
             # Do not wait long for an optional participant: recovery opens it later.
             seconds = self.settings.scan_timeout if tolerate_unreachable else None
             await self._start(log, identity, members, tolerate_unreachable, seconds)
@@ -197,55 +197,55 @@ class Coordinator:
             await self.close()
             raise
         if sweep:
-            self._sweep = asyncio.get_running_loop().create_task(self._keep_sweeping())
+            self._recovery_task = asyncio.get_running_loop().create_task(self._run_recovery())
 
-    def _take(self) -> tuple[Log, Members]:
+    def _begin_opening(self) -> tuple[Log, Membership]:
         """Reserve the coordinator for this event loop. If threads race, all but one raise."""
-        acquired = self._taking.acquire(blocking=False)
+        acquired = self._open_lock.acquire(blocking=False)
         try:
-            if not acquired or self._is_taken:
+            if not acquired or self._is_in_use:
                 same_loop = self._loop is asyncio.get_running_loop()
                 raise TransactionError(
                     "the coordinator is open already, or is just being opened or closed: "
-                    f"{_OPEN_ONCE if same_loop else self.blocking.how_to_close}"
+                    f"{_OPEN_ONCE_HINT if same_loop else self.blocking.how_to_close}"
                 )
             log, members = open_log(self.log_url)
             self._loop, self._log = asyncio.get_running_loop(), log
             return log, members
         finally:
             if acquired:
-                self._taking.release()
+                self._open_lock.release()
 
-    async def _keep_sweeping(self) -> None:
-        engine, registry, recovery = self._engine, self._joining, self._recovery
+    async def _run_recovery(self) -> None:
+        engine, registry, recovery = self._engine, self._registry, self._recovery
         assert engine is not None and registry is not None and recovery is not None
-        await asyncio.gather(recovery.run(), registry.open_the_others(engine.join))
+        await asyncio.gather(recovery.run(), registry.retry_unreachable(engine.add_participant))
 
-    def _members_seen(self) -> int:
-        return 1 if self._engine is None else self._engine.members_seen
+    def _member_count(self) -> int:
+        return 1 if self._engine is None else self._engine.member_count
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Drop inherited state in a forked child, which must not touch the parent's sockets."""
-        if self._process != fork.number:
-            self._process = fork.number
-            self._engine = self._log = self._sweep = self._recovery = self._joining = None
-            self._watch, self._taking = None, threading.Lock()
+        if self._fork_generation != fork.number:
+            self._fork_generation = fork.number
+            self._engine = self._log = self._recovery_task = self._recovery = self._registry = None
+            self._watchdog, self._open_lock = None, threading.Lock()
 
     @property
-    def _is_taken(self) -> bool:
+    def _is_in_use(self) -> bool:
         """True while the coordinator is opening, open or closing."""
         return self._log is not None
 
     @property
-    def _is_on_a_dead_loop(self) -> bool:
+    def _is_loop_closed(self) -> bool:
         return self._loop is not None and self._loop.is_closed()
 
-    async def _leave_dead_loop(self) -> None:
+    async def _clean_up_closed_loop(self) -> None:
         """Release what can be released after the event loop ended without `close`, as in tests."""
         message = "the event loop of the coordinator ended without closing it"
         log_event(logger, logging.WARNING, "loop-ended", message, cluster=self.cluster)
         engine, self._engine = self._engine, None
-        self._sweep = None
+        self._recovery_task = None
         if engine is not None:
             await engine.members.leave()
         await self._release()
@@ -254,34 +254,36 @@ class Coordinator:
         self,
         log: Log,
         identity: LogIdentity,
-        members: Members,
+        members: Membership,
         tolerate_unreachable: bool,
         seconds: float | None,
     ) -> None:
-        notes = LogNotes(log, members)
-        binding = Binding(identity.id, draw_member_id(), self.cluster, self._members_seen, notes)
-        self._joining = registry = Joining(self.participants, binding, log)
+        notes = LogBackedMetadata(log, members)
+        binding = ParticipantBinding(
+            identity.id, generate_member_id(), self.cluster, self._member_count, notes
+        )
+        self._registry = registry = ParticipantRegistry(self.participants, binding, log)
         opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
-        engine = Engine(
+        engine = TransactionEngine(
             log, identity, members, binding.member, opened, self.settings, self.measures
         )
         engine.payloads = self.payloads
         await engine.start()
-        self._engine, self._recovery = engine, Recovery(engine, registry.unreachable)
+        self._engine, self._recovery = engine, RecoveryLoop(engine, registry.unreachable)
         message = "open: cluster %s, log %s, member %s"
         fields = {"cluster": self.cluster, "log": identity.id, "member": engine.member}
         log_event(logger, logging.INFO, "opened", message, *fields.values(), **fields)
 
     async def close(self) -> None:
         """Wait for transactions in phase two, then release all resources. Idempotent."""
-        self._forget_parent()
+        self._reset_after_fork()
         for companion in self.companions if self._engine is not None else ():
             await companion.closing()
         engine, self._engine = self._engine, None
-        if self._sweep is not None:
-            self._sweep.cancel()
-            await asyncio.gather(self._sweep, return_exceptions=True)
-            self._sweep = None
+        if self._recovery_task is not None:
+            self._recovery_task.cancel()
+            await asyncio.gather(self._recovery_task, return_exceptions=True)
+            self._recovery_task = None
         try:
             if engine is not None:
                 await engine.stop()
@@ -295,9 +297,9 @@ class Coordinator:
     async def _release(self) -> None:
         process_hooks.unregister(self)
         self._recovery = None
-        if self._watch is not None:
-            self._watch.stop()
-        registry, self._joining = self._joining, None
+        if self._watchdog is not None:
+            self._watchdog.stop()
+        registry, self._registry = self._registry, None
         if registry is not None:
             await registry.close()
         log, self._log = self._log, None
@@ -307,7 +309,7 @@ class Coordinator:
     @property
     def is_drained(self) -> bool:
         """True while this process is drained and rejects new work. Useful in a readiness probe."""
-        return self._engine is not None and self._engine.duty.obeys.drains
+        return self._engine is not None and self._engine.drain_state.current_order.drains
 
     @property
     def is_closed(self) -> bool:
@@ -317,11 +319,11 @@ class Coordinator:
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop that the coordinator is open on. None if closed, and in a forked child."""
-        if self._engine is None or self._process != fork.number or self._is_on_a_dead_loop:
+        if self._engine is None or self._fork_generation != fork.number or self._is_loop_closed:
             return None
         return self._loop
 
-    def engine(self) -> Engine:
+    def engine(self) -> TransactionEngine:
         """Return the engine of the open coordinator.
 
         Raises:
@@ -332,17 +334,17 @@ class Coordinator:
             raise TransactionError(
                 "the coordinator is not open: use it inside `async with coordinator:`"
             )
-        if self._process != fork.number:
+        if self._fork_generation != fork.number:
             raise TransactionError(
                 "the coordinator was opened before a fork: the child process must open its own"
             )
-        if self._is_on_a_dead_loop:
+        if self._is_loop_closed:
             raise TransactionError(
                 "the event loop that the coordinator was opened on has ended: open it on this one"
             )
         running = asyncio_compat.running_loop()
         if running is not None and running is not self._loop:
-            refuse_in_a_saga_function(running)
+            ensure_not_in_saga_function(running)
             raise TransactionError(
                 f"the coordinator is open on another event loop: {self.blocking.how_to_close}"
             )
@@ -356,7 +358,7 @@ class Coordinator:
         timeout: float | None = None,
         key: str | None = None,
         propagation: str = "required",
-    ) -> Scope:
+    ) -> TransactionScope:
         """Create a transaction block: `async with coordinator.transaction() as txn:`.
 
         The transaction commits at the end of the block. An exception in the block aborts it and
@@ -378,7 +380,7 @@ class Coordinator:
             OutcomeUnknown: On exit, if the outcome could not be determined.
             HeuristicOutcome: On exit, if a branch contradicts the decision.
         """
-        return Scope(self.engine, self.options(timeout, key, propagation))
+        return TransactionScope(self.engine, self.options(timeout, key, propagation))
 
     @overload
     def transactional(self, function: F, /) -> F: ...
@@ -439,38 +441,40 @@ class Coordinator:
         Raises:
             ConfigurationError: An option is invalid, or the function cannot be decorated.
         """
-        options = How(
-            timeout=self._checked(timeout),
-            propagation=Propagation.read(propagation),
+        options = TransactionalOptions(
+            timeout=self._resolve_timeout(timeout),
+            propagation=Propagation.parse(propagation),
             attempts=attempts,
             key=idempotency_key,
             record_result=record_result,
             not_compared=not_compared,
-            locking=None if lock is None else Locking(self, lock),
+            locking=None if lock is None else CallLocks(self, lock),
         ).validate()
         if function is not None:
             return decorate(function, options, self.engine, self.blocking)
         return lambda target: decorate(target, options, self.engine, self.blocking)
 
-    def options(self, timeout: float | None, key: str | None, propagation: str) -> Options:
+    def options(
+        self, timeout: float | None, key: str | None, propagation: str
+    ) -> TransactionOptions:
         """Validate the arguments of `transaction` and return them as `TransactionOptions`.
 
         Raises:
             ConfigurationError: An argument is invalid.
         """
-        kind = Propagation.read(propagation)
+        kind = Propagation.parse(propagation)
         if kind in (Propagation.SUPPORTS, Propagation.NOT_SUPPORTED, Propagation.NEVER):
             raise ConfigurationError(
                 f"propagation {propagation!r} may run without a transaction, but this block "
                 "always begins one: use it with @coordinator.transactional"
             )
-        return Options(
-            timeout=self._checked(timeout),
+        return TransactionOptions(
+            timeout=self._resolve_timeout(timeout),
             propagation=kind,
             key=None if key is None else check_key(key),
         )
 
-    def _checked(self, timeout: float | None) -> float:
+    def _resolve_timeout(self, timeout: float | None) -> float:
         seconds = self.settings.timeout if timeout is None else timeout
         if not isinstance(seconds, int | float) or not 0 < seconds <= self.settings.timeout_max:
             raise ConfigurationError(
@@ -513,7 +517,7 @@ class Coordinator:
             ConfigurationError: A value is out of range.
         """
         check_seconds("ttl", ttl, self.settings.key_retention / 2)
-        return ttl, None if wait is None else check_seconds("wait", wait, float("inf"), least=0)
+        return ttl, None if wait is None else check_seconds("wait", wait, float("inf"), minimum=0)
 
     def refuse_lock(self) -> None:
         """Check that a lock may be acquired here.
@@ -523,7 +527,7 @@ class Coordinator:
                 commit.
         """
         if self._engine is not None:
-            refuse_lock_inside(self._engine)
+            ensure_no_transaction_for_lock(self._engine)
 
     # Status and recovery.
 
@@ -543,7 +547,7 @@ class Coordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The decision log did not respond.
         """
-        return await status.status(self.engine(), parse_transaction_id(transaction))
+        return await status.get_status(self.engine(), parse_transaction_id(transaction))
 
     async def abort(self, transaction: str) -> Status:
         """Force a decision now by proposing abort for a transaction.
@@ -559,11 +563,11 @@ class Coordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The abort may or may not be recorded. Retrying is safe.
         """
-        return await status.abort(self.engine(), parse_transaction_id(transaction))
+        return await status.request_abort(self.engine(), parse_transaction_id(transaction))
 
     async def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
-    ) -> Round:
+    ) -> SweepResult:
         """Run one recovery sweep now.
 
         A branch of a live member is resolved only after two sweeps have seen it.
@@ -581,4 +585,4 @@ class Coordinator:
         self.engine()
         if self._recovery is None:
             raise TransactionError("the coordinator is not open")
-        return await self._recovery.round(progress, dry_run=dry_run)
+        return await self._recovery.sweep(progress, dry_run=dry_run)

@@ -30,8 +30,8 @@ from collections.abc import Collection
 from difflib import get_close_matches
 from typing import Any
 
-from syncpoint.coordinator.model import Branch, Ending, Outcome, TransactionId
-from syncpoint.coordinator.texts import typed, visible
+from syncpoint.coordinator.model import Branch, BranchOutcome, Outcome, TransactionId
+from syncpoint.coordinator.texts import escape_text, shell_quote
 
 
 def one_line(text: object) -> str:
@@ -49,7 +49,7 @@ class TransactionError(Exception):
     """Base class of all Syncpoint exceptions. Raised directly for a call outside a transaction."""
 
     def __str__(self) -> str:
-        return visible(super().__str__())
+        return escape_text(super().__str__())
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, copy and pickle call the constructor with `args`, which most subclasses do not
@@ -73,7 +73,7 @@ class TransactionAborted(TransactionError):
         self.retryable = retryable
 
 
-class LockNotTaken(TransactionAborted):
+class LockTimeout(TransactionAborted):
     """Another process or a saga held the lock for the whole wait. Nothing was started.
 
     Retrying may succeed.
@@ -182,7 +182,7 @@ class HeuristicOutcome(TransactionError):
         *,
         transaction_id: TransactionId,
         outcome: Outcome,
-        endings: tuple[tuple[Branch, Ending], ...],
+        endings: tuple[tuple[Branch, BranchOutcome], ...],
     ) -> None:
         details = "; ".join(
             f"{branch.participant}: {ending.kind} ({ending.evidence})" for branch, ending in endings
@@ -245,7 +245,7 @@ class CompensationFailed(TransactionError):
     def __init__(self, saga: str, reason: str, left: tuple[str, ...]) -> None:
         super().__init__(
             f"saga {saga} failed ({reason}), and its compensation is incomplete: "
-            f"{'; '.join(left)}. See `syncpoint sagas show {typed(saga)}`"
+            f"{'; '.join(left)}. See `syncpoint sagas show {shell_quote(saga)}`"
         )
         self.saga = saga
         self.left = left
@@ -268,7 +268,9 @@ class StepFailed(TransactionError):
         self.message = message
 
     def __str__(self) -> str:
-        return visible(f"{self.error}: {one_line(self.message)}" if self.message else self.error)
+        return escape_text(
+            f"{self.error}: {one_line(self.message)}" if self.message else self.error
+        )
 
 
 class NoSuchSaga(TransactionError):
@@ -302,7 +304,7 @@ class ConfigurationError(TransactionError):
     """A setting or an argument is invalid, and nothing was started. The message names the fix."""
 
 
-class AnotherRequest(ConfigurationError):
+class IdempotencyKeyConflict(ConfigurationError):
     """The idempotency key was already used for a different request. Nothing was started.
 
     This is a caller error. The first request keeps the key.
@@ -322,8 +324,8 @@ class AnotherRequest(ConfigurationError):
 
 # Saga journals store an exception's `__name__`, so these two keep their original ones. Tracebacks
 # and pickle use `__qualname__`, which is unaffected.
-LockNotTaken.__name__ = "LockNotTaken"
-AnotherRequest.__name__ = "AnotherRequest"
+LockTimeout.__name__ = "LockNotTaken"
+IdempotencyKeyConflict.__name__ = "AnotherRequest"
 
 
 class ProtocolError(TransactionError):
@@ -331,3 +333,8 @@ class ProtocolError(TransactionError):
 
     The rejected step did not change the transaction's state. Please report it.
     """
+
+
+# Aliases for the names of earlier releases.
+LockNotTaken = LockTimeout
+AnotherRequest = IdempotencyKeyConflict

@@ -12,9 +12,9 @@ from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
+    BranchOutcome,
     Claim,
     Decision,
-    Ending,
     HeldLock,
     SagaStart,
     TransactionId,
@@ -89,11 +89,11 @@ class Decided(msgspec.Struct, frozen=True, gc=False):
     answer: Verdict | None = None
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False):
+class ProposalRejected(msgspec.Struct, frozen=True, gc=False):
     """The log has no record of this id and accepts none, because it is below the horizon."""
 
 
-class ClaimStands(msgspec.Struct, frozen=True, gc=False):
+class ClaimConflict(msgspec.Struct, frozen=True, gc=False):
     """The log rejected a commit because a claim or a saga id is already taken.
 
     If `holder` is None, the claim belongs to a lock that the transaction has lost.
@@ -113,7 +113,7 @@ class NotRecorded(msgspec.Struct, frozen=True, gc=False):
     retryable: bool = True
 
 
-class Answered(msgspec.Struct, frozen=True, gc=False):
+class ResourceDecided(msgspec.Struct, frozen=True, gc=False):
     """The resource whose own commit is the decision reported COMMIT or ABORT."""
 
     verdict: Verdict
@@ -131,7 +131,7 @@ class Finished(msgspec.Struct, frozen=True, gc=False):
     """A branch finished. A heuristic outcome is reported and never counts as acknowledged."""
 
     branch: BranchId
-    ending: Ending = FINISHED
+    ending: BranchOutcome = FINISHED
 
 
 Event = (
@@ -141,10 +141,10 @@ Event = (
     | AbortRequested
     | Voted
     | Decided
-    | Refused
-    | ClaimStands
+    | ProposalRejected
+    | ClaimConflict
     | NotRecorded
-    | Answered
+    | ResourceDecided
     | Resolved
     | Finished
 )
@@ -173,7 +173,7 @@ class Decide(msgspec.Struct, frozen=True, gc=False):
     locks: tuple[HeldLock, ...] = ()
 
 
-class Carry(msgspec.Struct, frozen=True, gc=False):
+class CommitWithDecision(msgspec.Struct, frozen=True, gc=False):
     """Commit a branch and record the decision in the same database transaction.
 
     Sent only once. A lost response becomes an `AbortRequested`, because then only the log knows the
@@ -228,22 +228,22 @@ class Forget(msgspec.Struct, frozen=True, gc=False):
     branch: BranchId
 
 
-class Report(msgspec.Struct, frozen=True, gc=False):
+class ReportHeuristic(msgspec.Struct, frozen=True, gc=False):
     """Report to the operator a branch that finished, or may have, contrary to the decision."""
 
     branch: Branch
-    ending: Ending
+    ending: BranchOutcome
 
 
 Action = (
     Prepare
     | Decide
-    | Carry
+    | CommitWithDecision
     | CommitOnePhase
     | AskLastResource
     | RecordAnswer
     | Commit
     | Rollback
     | Forget
-    | Report
+    | ReportHeuristic
 )

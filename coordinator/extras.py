@@ -9,29 +9,29 @@ from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-INDEXED = ""
+INDEX_NAME = ""
 """The project's name on a package index. Empty while it is unpublished."""
 
 
-def to_install(extra: str) -> str:
+def install_command(extra: str) -> str:
     """Return the command that installs an extra, such as `pip install '/src/syncpoint[serve]'`."""
-    if source := _source(extra):
+    if source := _install_source(extra):
         return f"pip install '{source}'"
-    suffix = "" if INDEXED else " in a clone of Syncpoint's repository"
-    return f"pip install '{INDEXED or '.'}[{extra}]'{suffix}"
+    suffix = "" if INDEX_NAME else " in a clone of Syncpoint's repository"
+    return f"pip install '{INDEX_NAME or '.'}[{extra}]'{suffix}"
 
 
 @contextmanager
-def needed(extra: str) -> Iterator[None]:
+def requires_extra(extra: str) -> Iterator[None]:
     """Add the install command for `extra` to a `ModuleNotFoundError` raised in the block."""
     try:
         yield
     except ModuleNotFoundError as error:
-        message = f"{error}. It comes with {to_install(extra)}"
+        message = f"{error}. It comes with {install_command(extra)}"
         raise ModuleNotFoundError(message, name=error.name) from error
 
 
-def _source(extra: str) -> str:
+def _install_source(extra: str) -> str:
     """Return the pip requirement for `extra` from the original install source; empty if unknown."""
     try:
         direct_url = distribution("syncpoint").read_text("direct_url.json")

@@ -232,7 +232,7 @@ class SagaStart(msgspec.Struct, frozen=True, gc=False):
         return Claim("saga id", self.saga)
 
 
-class EndingKind(StrEnum):
+class BranchOutcomeKind(StrEnum):
     """Whether a branch finished as decided, or with one of XA's heuristic outcomes."""
 
     FINISHED = "finished"
@@ -241,14 +241,14 @@ class EndingKind(StrEnum):
     HEURISTIC_HAZARD = "heuristic hazard"
 
 
-class Ending(msgspec.Struct, frozen=True, gc=False):
+class BranchOutcome(msgspec.Struct, frozen=True, gc=False):
     """The outcome of one branch. Any kind but `FINISHED` does or may contradict the decision."""
 
-    kind: EndingKind = EndingKind.FINISHED
+    kind: BranchOutcomeKind = BranchOutcomeKind.FINISHED
     evidence: str = ""
 
 
-FINISHED = Ending()
+FINISHED = BranchOutcome()
 
 
 class Outcome(StrEnum):
@@ -288,7 +288,7 @@ class Phase(StrEnum):
     IN_DOUBT = "in doubt"
 
 
-class Home(msgspec.Struct, frozen=True):
+class LogLocation(msgspec.Struct, frozen=True):
     """The identity of the database that contains the decision log.
 
     Attributes:
@@ -304,5 +304,12 @@ class Home(msgspec.Struct, frozen=True):
     table: str
 
 
-Write = Callable[[str], str]
+DecisionSQLBuilder = Callable[[str], str]
 """Maps an SQL condition to an expression that records a decision if it holds, or else fails."""
+
+
+# Aliases for the names of earlier releases.
+EndingKind = BranchOutcomeKind
+Ending = BranchOutcome
+Home = LogLocation
+Write = DecisionSQLBuilder

@@ -23,19 +23,19 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
-    Ending,
-    Home,
+    BranchOutcome,
+    DecisionSQLBuilder,
     LogId,
+    LogLocation,
     MemberId,
     TransactionId,
     Verdict,
     Vote,
-    Write,
     Xid,
 )
 
 
-class Notes(Protocol):
+class SharedMetadata(Protocol):
     """Participant metadata that the processes of a cluster share through the decision log.
 
     Raises:
@@ -73,7 +73,7 @@ class Notes(Protocol):
         """
 
 
-class Binding(msgspec.Struct, frozen=True):
+class ParticipantBinding(msgspec.Struct, frozen=True):
     """The identity of the open coordinator that a participant serves."""
 
     log: LogId
@@ -81,7 +81,7 @@ class Binding(msgspec.Struct, frozen=True):
     cluster: str
     sharers: Callable[[], int] = lambda: 1
     """Returns the last known number of live members, which share the participant's limits."""
-    notes: Notes | None = None
+    notes: SharedMetadata | None = None
     """The shared metadata, or None if it is unavailable, as during `syncpoint check`."""
 
 
@@ -92,7 +92,7 @@ class Participant(Protocol):
     def name(self) -> str:
         """The name used in log records and messages. Must be the same in all processes."""
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         """Connect, and check every setting that the protocol depends on.
 
         After `close`, a participant may be reopened on another event loop and for another
@@ -125,7 +125,7 @@ class Participant(Protocol):
                 definite no.
         """
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         """Commit a branch durably. Idempotent, and callable from any process.
 
         Any exception is retried by the engine.
@@ -138,7 +138,7 @@ class Participant(Protocol):
             committed. Otherwise its outcome is heuristic, with evidence.
         """
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         """Roll back a branch. Idempotent, and callable from any process.
 
         Args:
@@ -156,16 +156,16 @@ class Participant(Protocol):
         """
 
 
-class EndsBranches(Protocol):
+class BranchCompleter(Protocol):
     """Phase two for branches prepared elsewhere, such as in a called service. See `Participant`."""
 
-    async def commit(self, branch: Branch) -> Ending: ...
+    async def commit(self, branch: Branch) -> BranchOutcome: ...
 
-    async def rollback(self, branch: Branch) -> Ending: ...
+    async def rollback(self, branch: Branch) -> BranchOutcome: ...
 
 
 @runtime_checkable
-class NeedsParticipants(Protocol):
+class DependentParticipant(Protocol):
     """A participant that depends on another participant of the same coordinator."""
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
@@ -180,7 +180,7 @@ class NeedsParticipants(Protocol):
 
 
 @runtime_checkable
-class Bounded(Protocol):
+class ConcurrencyBounded(Protocol):
     """A participant that limits the number of concurrent transactions."""
 
     @property
@@ -189,7 +189,7 @@ class Bounded(Protocol):
 
 
 @runtime_checkable
-class Slotted(Protocol):
+class PreparedSlotReporter(Protocol):
     """A participant whose resource limits the total number of prepared branches."""
 
     @property
@@ -236,7 +236,7 @@ class LastResource(Protocol):
 
 
 @runtime_checkable
-class Carrier(Protocol):
+class LoggingLastResource(Protocol):
     """A participant whose commit can record the decision, if the log is in its database.
 
     The branch then skips prepare, and the decision needs no write of its own.
@@ -246,7 +246,7 @@ class Carrier(Protocol):
     def identity(self) -> str:
         """The identity returned by `open`."""
 
-    async def may_carry(self, home: Home) -> bool:
+    async def may_carry(self, home: LogLocation) -> bool:
         """Check the privileges needed to record decisions, for `syncpoint check`.
 
         Args:
@@ -256,7 +256,7 @@ class Carrier(Protocol):
             True if the participant's role may write to the log.
         """
 
-    def stay_at_once(self, xid: Xid, home: Home) -> Vote | None:
+    def stay_at_once(self, xid: Xid, home: LogLocation) -> Vote | None:
         """Fast path of `prepare_or_stay`, without I/O.
 
         Args:
@@ -267,7 +267,7 @@ class Carrier(Protocol):
             The vote READY, or None if `prepare_or_stay` must be called.
         """
 
-    async def prepare_or_stay(self, xid: Xid, home: Home) -> Vote:
+    async def prepare_or_stay(self, xid: Xid, home: LogLocation) -> Vote:
         """Leave the branch open if it can commit together with the decision, or else prepare it.
 
         Args:
@@ -278,7 +278,9 @@ class Carrier(Protocol):
             The vote READY if the branch was left open. Otherwise the result of `prepare`.
         """
 
-    async def commit_carrying(self, branch: Branch, write: Write) -> Ending | Vote:
+    async def commit_carrying(
+        self, branch: Branch, write: DecisionSQLBuilder
+    ) -> BranchOutcome | Vote:
         """Record the decision in the branch's transaction, and commit it.
 
         An exception means that the outcome is unknown and must be read from the log.
@@ -306,7 +308,7 @@ class ClockSource(Protocol):
 
 
 @runtime_checkable
-class Remembering(Protocol):
+class RestoreDetector(Protocol):
     """A participant that can detect that its resource was restored from an older copy.
 
     The decision log stores the resource's history on its behalf.
@@ -339,7 +341,7 @@ class Promotable(Protocol):
 
 
 @runtime_checkable
-class Copied(Protocol):
+class CloneDetector(Protocol):
     """A participant whose resource may have a clone with the same identity."""
 
     async def is_apart_from(self, other: Participant) -> bool:
@@ -356,7 +358,7 @@ class Copied(Protocol):
         """
 
 
-class Waiter(msgspec.Struct, frozen=True):
+class BlockedSession(msgspec.Struct, frozen=True):
     """A session that is blocked by a prepared branch.
 
     Attributes:
@@ -377,10 +379,10 @@ class Waiter(msgspec.Struct, frozen=True):
 
 
 @runtime_checkable
-class ShowsWaiters(Protocol):
+class BlockedSessionReporter(Protocol):
     """A participant that can list the sessions blocked by its prepared branches."""
 
-    async def waiting(self, branches: Collection[Branch]) -> Sequence[Waiter]:
+    async def waiting(self, branches: Collection[Branch]) -> Sequence[BlockedSession]:
         """List the sessions that wait for branches, directly or indirectly. Raises on failure.
 
         Args:
@@ -392,7 +394,7 @@ class ShowsWaiters(Protocol):
 
 
 @runtime_checkable
-class TellsWaits(Protocol):
+class WaitReporter(Protocol):
     """A participant that can report what a running transaction is waiting for."""
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
@@ -408,7 +410,7 @@ class TellsWaits(Protocol):
         """
 
 
-class Holding(msgspec.Struct, frozen=True):
+class ResourceBranchState(msgspec.Struct, frozen=True):
     """The state of one branch according to its resource.
 
     Attributes:
@@ -423,7 +425,7 @@ class Holding(msgspec.Struct, frozen=True):
 
 
 @runtime_checkable
-class ShowsHoldings(Protocol):
+class BranchStateReporter(Protocol):
     """A participant that can describe a branch in more detail than "prepared".
 
     Meant for resources that cannot distinguish open from prepared branches, and return both from
@@ -431,7 +433,7 @@ class ShowsHoldings(Protocol):
     `BlockedSessionReporter`.
     """
 
-    async def holdings(self, branches: Collection[Branch]) -> Sequence[Holding]:
+    async def holdings(self, branches: Collection[Branch]) -> Sequence[ResourceBranchState]:
         """Describe branches, including finished ones. Read-only.
 
         Raises only if nothing can be determined. A failure for one branch is reported as a detail.
@@ -444,12 +446,12 @@ class ShowsHoldings(Protocol):
         """
 
 
-Send = Callable[[Callable[[Any], None]], None]
+SendRequest = Callable[[Callable[[Any], None]], None]
 """Sends one request, and later calls its callback once with the response, on the event loop."""
 
 
 @runtime_checkable
-class Prompt(Protocol):
+class FastPathParticipant(Protocol):
     """A participant that can send requests without creating a task, in the common case.
 
     This is only an optimization. Without it, transfers between two PostgreSQL databases ran at
@@ -461,7 +463,7 @@ class Prompt(Protocol):
     must override these methods too.
     """
 
-    def prepare_at_once(self, xid: Xid) -> Send | None:
+    def prepare_at_once(self, xid: Xid) -> SendRequest | None:
         """Fast path of `prepare`.
 
         Args:
@@ -472,7 +474,7 @@ class Prompt(Protocol):
             `prepare` would raise.
         """
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
+    def commit_at_once(self, branch: Branch) -> SendRequest | None:
         """Fast path of `commit`.
 
         Also used to commit a last resource. Then `FINISHED` means that it committed, and any other
@@ -539,7 +541,7 @@ class LogCheck(msgspec.Struct, frozen=True):
 
     log: LogId | None
     findings: Sequence[Finding]
-    home: Home | None = None
+    home: LogLocation | None = None
 
 
 @runtime_checkable
@@ -555,3 +557,22 @@ class CheckableLog(Protocol):
         Returns:
             The findings and the log's identity.
         """
+
+
+# Aliases for the names of earlier releases.
+Notes = SharedMetadata
+Binding = ParticipantBinding
+EndsBranches = BranchCompleter
+NeedsParticipants = DependentParticipant
+Bounded = ConcurrencyBounded
+Slotted = PreparedSlotReporter
+Carrier = LoggingLastResource
+Remembering = RestoreDetector
+Copied = CloneDetector
+Waiter = BlockedSession
+ShowsWaiters = BlockedSessionReporter
+TellsWaits = WaitReporter
+Holding = ResourceBranchState
+ShowsHoldings = BranchStateReporter
+Send = SendRequest
+Prompt = FastPathParticipant

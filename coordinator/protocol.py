@@ -28,13 +28,12 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
     Action,
-    Answered,
     AskLastResource,
-    Carry,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitOnePhase,
     CommitRequested,
+    CommitWithDecision,
     Decide,
     Decided,
     Enlisted,
@@ -43,11 +42,12 @@ from syncpoint.coordinator.events import (
     Forget,
     NotRecorded,
     Prepare,
+    ProposalRejected,
     Published,
     RecordAnswer,
-    Refused,
-    Report,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
@@ -56,10 +56,10 @@ from syncpoint.coordinator.model import (
     ABORTED_FIRST,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Claim,
     Decision,
-    Ending,
-    EndingKind,
     HeldLock,
     Outcome,
     Phase,
@@ -71,7 +71,7 @@ from syncpoint.coordinator.model import (
 )
 
 
-class Transaction:
+class TransactionStateMachine:
     """The protocol state of one global transaction in one coordinator.
 
     Args:
@@ -87,17 +87,17 @@ class Transaction:
         "_attachment",
         "_claims",
         "_commit_proposed",
+        "_committed_ids",
         "_decision",
         "_enlisted",
-        "_handed",
         "_heuristic",
         "_locks",
-        "_named",
-        "_out",
+        "_open_requests",
         "_private",
         "_sagas",
-        "_unended",
+        "_unfinished",
         "_votes",
+        "_votes_shared",
         "id",
         "outcome",
         "phase",
@@ -111,16 +111,16 @@ class Transaction:
         *,
         private: bool = True,
         claims: tuple[Claim, ...] = (),
-        handed: bool = False,
+        votes_shared: bool = False,
     ) -> None:
         self.id = transaction
         self.phase = Phase.ACTIVE
         self.outcome: Outcome | None = None
         self.reason = ""
         self.retryable = False
-        self._private = private and not claims and not handed
+        self._private = private and not claims and not votes_shared
         self._claims = claims
-        self._handed = handed
+        self._votes_shared = votes_shared
         self._attachment = b""
         self._sagas: tuple[SagaStart, ...] = ()
         self._locks: tuple[HeldLock, ...] = ()
@@ -129,13 +129,15 @@ class Transaction:
         self._decision: Decision | None = None
         self._enlisted: dict[BranchId, Enlisted] = {}
         self._votes: dict[BranchId, Vote] = {}
-        self._named: frozenset[BranchId] = frozenset()
-        self._unended: dict[BranchId, Branch] = {}
-        self._out: dict[BranchId, int] = {}
-        self._heuristic: dict[BranchId, tuple[Branch, Ending]] = {}
+        self._committed_ids: frozenset[BranchId] = frozenset()
+        self._unfinished: dict[BranchId, Branch] = {}
+        self._open_requests: dict[BranchId, int] = {}
+        self._heuristic: dict[BranchId, tuple[Branch, BranchOutcome]] = {}
 
     @classmethod
-    def in_doubt(cls, transaction: TransactionId, branches: Iterable[Branch]) -> Transaction:
+    def in_doubt(
+        cls, transaction: TransactionId, branches: Iterable[Branch]
+    ) -> TransactionStateMachine:
         """Create the state of a transaction that recovery found with these prepared branches."""
         machine = cls(transaction, private=False, handed=True)
         for branch in branches:
@@ -151,13 +153,13 @@ class Transaction:
         """
         rule = RULES.get((self.phase, type(event)))
         if rule is None:
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         return rule(self, event)
 
     @property
     def branches(self) -> list[Branch]:
         """The enlisted branches, each with the token of its vote if it has voted."""
-        return [self._branch(branch) for branch in self._enlisted]
+        return [self._get_branch(branch) for branch in self._enlisted]
 
     @property
     def private(self) -> bool:
@@ -165,7 +167,7 @@ class Transaction:
         return self._private
 
     @property
-    def asked(self) -> str:
+    def deciding_participant(self) -> str:
         """The name of the participant whose commit is the decision, or empty if the log decides."""
         if self.phase is Phase.ONE_PHASE:
             return self.branches[0].participant
@@ -177,7 +179,7 @@ class Transaction:
         return any(enlisted.last_resource for enlisted in self._enlisted.values())
 
     @property
-    def heuristic(self) -> tuple[tuple[Branch, Ending], ...]:
+    def heuristic(self) -> tuple[tuple[Branch, BranchOutcome], ...]:
         """The branches whose outcome does or may contradict the decision."""
         return tuple(self._heuristic.values())
 
@@ -189,7 +191,7 @@ class Transaction:
     def __repr__(self) -> str:
         return (
             f"<Transaction {self.id} {self.phase} "
-            f"{len(self._votes)}/{len(self._enlisted)} voted, {len(self._unended)} to end>"
+            f"{len(self._votes)}/{len(self._enlisted)} voted, {len(self._unfinished)} to end>"
         )
 
     # Transitions for enlistment and voting.
@@ -203,7 +205,7 @@ class Transaction:
             or (event.last_resource and (event.one_phase or self.has_last_resource))
             or (remote and (event.one_phase or event.last_resource))
         ):
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         self._enlisted[name] = event
         if event.vote is not None:
             self._private = False
@@ -214,7 +216,7 @@ class Transaction:
         self._private = False
         return []
 
-    def _commit_requested(self, event: CommitRequested) -> list[Action]:
+    def _on_commit_requested(self, event: CommitRequested) -> list[Action]:
         self._attachment, self._sagas, self._locks = event.attachment, event.sagas, event.locks
         if event.attachment or event.sagas or event.locks:
             self._private = False
@@ -224,42 +226,44 @@ class Transaction:
         unvoted = [b for b in self._enlisted if b not in self._votes]
         if self._private and len(self._enlisted) == 1 and self._enlisted[unvoted[0]].one_phase:
             self.phase = Phase.ONE_PHASE
-            return [CommitOnePhase(self._branch(unvoted[0]))]
+            return [CommitOnePhase(self._get_branch(unvoted[0]))]
         self.phase = Phase.PREPARING
         if unvoted:
-            logging_branch = self._carrier(unvoted)
+            logging_branch = self._choose_logging_branch(unvoted)
             unvoted.sort(
                 key=lambda branch: branch == logging_branch
             )  # last, since it may vote synchronously
-            return [Prepare(self._branch(branch), branch == logging_branch) for branch in unvoted]
-        return self._all_voted()
+            return [
+                Prepare(self._get_branch(branch), branch == logging_branch) for branch in unvoted
+            ]
+        return self._on_all_voted()
 
-    def _carrier(self, unvoted: list[BranchId]) -> BranchId | None:
+    def _choose_logging_branch(self, unvoted: list[BranchId]) -> BranchId | None:
         """Choose a branch whose commit can record the decision. Only the log can check locks."""
-        if self._handed or self._locks or self.has_last_resource:
+        if self._votes_shared or self._locks or self.has_last_resource:
             return None
         return next((branch for branch in unvoted if self._enlisted[branch].carries), None)
 
-    def _voted(self, event: Voted) -> list[Action]:
-        if not self._take_vote(event):
+    def _on_voted(self, event: Voted) -> list[Action]:
+        if not self._store_vote(event):
             return []
         if event.vote.kind is VoteKind.ABORTED:
             return self._abort(event.vote.reason, event.vote.retryable)
         if len(self._votes) < len(self._enlisted):
             return []
-        return self._all_voted()
+        return self._on_all_voted()
 
-    def _take_vote(self, event: Voted) -> bool:
+    def _store_vote(self, event: Voted) -> bool:
         """Store a branch's vote. Return False for a duplicate, and raise for a different vote."""
         known = self._votes.get(event.branch)
         if event.branch not in self._enlisted or known not in (None, event.vote):
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         self._votes[event.branch] = event.vote
         return known is None
 
-    def _all_voted(self) -> list[Action]:
+    def _on_all_voted(self) -> list[Action]:
         kinds = {VoteKind.PREPARED, VoteKind.READY}
-        named = {name: self._branch(name) for name, v in self._votes.items() if v.kind in kinds}
+        named = {name: self._get_branch(name) for name, v in self._votes.items() if v.kind in kinds}
         last = next((named.pop(b) for b in list(named) if self._enlisted[b].last_resource), None)
         if not named and last is None and self._private:
             return self._commit(Decision(Verdict.COMMIT))
@@ -271,7 +275,7 @@ class Transaction:
         extras = self._claims, self._attachment, self._sagas
         for name, branch in named.items():
             if self._is_ready(name):
-                return [Carry(branch, decision, *extras)]
+                return [CommitWithDecision(branch, decision, *extras)]
         return [Decide(decision, *extras, self._locks)]
 
     def _is_ready(self, branch: BranchId) -> bool:
@@ -281,7 +285,7 @@ class Transaction:
 
     # Transitions for aborts.
 
-    def _abort_requested(self, event: AbortRequested) -> list[Action]:
+    def _on_abort_requested(self, event: AbortRequested) -> list[Action]:
         return self._abort(event.reason, event.retryable)
 
     def _abort(self, reason: str, retryable: bool) -> list[Action]:
@@ -291,22 +295,22 @@ class Transaction:
         With claims it is recorded anyway, in parallel with the rollbacks, because the next attempt
         under the key waits for the record.
         """
-        self._give_reason(reason, retryable)
-        if self._handed:
+        self._set_reason(reason, retryable)
+        if self._votes_shared:
             return self._propose_abort()
         record: list[Action] = [Decide(ABORT)] if self._claims else []
         return record + self._roll_back()
 
     def _abort_while_commit_is_proposed(self, event: AbortRequested) -> list[Action]:
         # The commit may already be recorded, so nothing may be rolled back until the log responds.
-        self._give_reason(event.reason, event.retryable)
+        self._set_reason(event.reason, event.retryable)
         if self._abort_proposed:
             return []
         self._abort_proposed = True
         return [Decide(ABORT)]
 
     def _abort_in_doubt(self, event: AbortRequested) -> list[Action]:
-        self._give_reason(event.reason, event.retryable)
+        self._set_reason(event.reason, event.retryable)
         return self._propose_abort()
 
     def _propose_abort(self) -> list[Action]:
@@ -314,22 +318,22 @@ class Transaction:
         self._abort_proposed = True
         return [Decide(ABORT)]
 
-    def _remember_vote(self, event: Voted) -> list[Action]:
-        self._take_vote(event)
+    def _store_late_vote(self, event: Voted) -> list[Action]:
+        self._store_vote(event)
         return []
 
     # Transitions for responses from the log.
 
-    def _decided(self, event: Decided) -> list[Action]:
+    def _on_decided(self, event: Decided) -> list[Action]:
         delegated = event.decision.verdict is Verdict.DELEGATED
         if (
             delegated != (event.decision.last_resource is not None)
             or event.answer is Verdict.DELEGATED
         ):
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         if event.decision.verdict is Verdict.ABORT:
             self._decision = event.decision
-            self._give_reason(ABORTED_FIRST, True)
+            self._set_reason(ABORTED_FIRST, True)
             return self._roll_back()
         if event.decision.verdict is Verdict.COMMIT or event.answer is Verdict.COMMIT:
             return self._commit(event.decision, event.ended)
@@ -339,7 +343,7 @@ class Transaction:
         self.phase = Phase.DELEGATED
         return [AskLastResource(event.decision.last_resource, commit=self._commit_proposed)]
 
-    def _decided_again(self, event: Decided) -> list[Action]:
+    def _on_duplicate_decision(self, event: Decided) -> list[Action]:
         """Handle the response to a second proposal. It must agree, as records are write-once."""
         known = self._decision
         verdict = event.answer or (event.decision.verdict if known is None else None)
@@ -347,21 +351,21 @@ class Transaction:
         expected = verdict_by_outcome.get(self.outcome) if self.outcome is not None else None
         contradicts = verdict is not None and expected is not None and verdict is not expected
         if contradicts or known not in (None, event.decision):
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         return []
 
-    def _decided_while_delegated(self, event: Decided) -> list[Action]:
-        self._decided_again(event)
-        return [] if event.answer is None else self._decided(event)
+    def _on_decided_while_delegated(self, event: Decided) -> list[Action]:
+        self._on_duplicate_decision(event)
+        return [] if event.answer is None else self._on_decided(event)
 
-    def _refused(self, event: Refused) -> list[Action]:
+    def _on_proposal_rejected(self, event: ProposalRejected) -> list[Action]:
         # A rejection is not an abort. Only a process that prepared the branches itself, never
         # proposed commit and never shared the votes knows that no commit can exist. In that case
         # `_abort` has rolled back without waiting for the log, so here the outcome is unknown.
         self.phase = Phase.UNKNOWN
         self.outcome = Outcome.UNKNOWN
-        self._give_reason("the log has forgotten transactions of that age", False)
-        if self._handed:
+        self._set_reason("the log has forgotten transactions of that age", False)
+        if self._votes_shared:
             return []
         # Leave possibly prepared branches alone, but release the sessions that only read.
         readers = [
@@ -369,65 +373,67 @@ class Transaction:
             for branch, vote in self._votes.items()
             if vote.kind is VoteKind.READ_ONLY and branch in self._enlisted
         ]
-        self._out |= dict.fromkeys(readers, 0)  # their responses can arrive in any later phase
+        self._open_requests |= dict.fromkeys(
+            readers, 0
+        )  # their responses can arrive in any later phase
         return [Rollback(self._enlisted.pop(branch).branch) for branch in readers]
 
-    def _claim_stands(self, event: ClaimStands) -> list[Action]:
+    def _on_claim_conflict(self, event: ClaimConflict) -> list[Action]:
         """Handle a commit that the log rejected, by proposing abort."""
         retryable_claims = [item.claim for item in self._sagas] + [
             item.claim for item in self._locks
         ]
         if event.claim not in (*retryable_claims, *self._claims) or event.holder == self.id:
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         holder_text = f"held by {event.holder}" if event.holder else "not held any more"
         # A retry finds the saga that has the id, or acquires the lock again.
-        self._give_reason(
+        self._set_reason(
             f"{event.claim.space} {event.claim.key!r} is {holder_text}",
             event.claim in retryable_claims,
         )
         return self._propose_abort()
 
-    def _not_recorded(self, event: NotRecorded) -> list[Action]:
+    def _on_not_recorded(self, event: NotRecorded) -> list[Action]:
         """Abort as if the commit was never proposed, since no other process proposes it."""
         self._commit_proposed = False
         return self._abort(event.reason, event.retryable)
 
     # Transitions for a resource whose own commit is the decision.
 
-    def _answered_one_phase(self, event: Answered) -> list[Action]:
-        self._refuse_delegated(event)
+    def _on_one_phase_result(self, event: ResourceDecided) -> list[Action]:
+        self._require_final_verdict(event)
         self.phase = Phase.ENDED
         if event.verdict is Verdict.COMMIT:
             self.outcome = Outcome.COMMITTED
         else:
             self.outcome = Outcome.ABORTED
-            self._give_reason(event.reason, event.retryable)
+            self._set_reason(event.reason, event.retryable)
         return []
 
-    def _answered_delegated(self, event: Answered) -> list[Action]:
-        self._refuse_delegated(event)
+    def _on_last_resource_result(self, event: ResourceDecided) -> list[Action]:
+        self._require_final_verdict(event)
         self.phase = Phase.ANSWERED
         if event.verdict is Verdict.ABORT:
-            self._give_reason(event.reason, event.retryable)
+            self._set_reason(event.reason, event.retryable)
         return [RecordAnswer(event.verdict)]
 
-    def _resolved(self, event: Resolved) -> list[Action]:
-        self._refuse_delegated(event)
+    def _on_resolved(self, event: Resolved) -> list[Action]:
+        self._require_final_verdict(event)
         if self._decision is None:
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         if event.verdict is Verdict.COMMIT:
             return self._commit(self._decision)
         return self._roll_back()
 
-    def _answered_again(self, event: Answered | Resolved) -> list[Action]:
-        self._refuse_delegated(event)
+    def _on_duplicate_verdict(self, event: ResourceDecided | Resolved) -> list[Action]:
+        self._require_final_verdict(event)
         if (event.verdict is Verdict.COMMIT) != (self.outcome is Outcome.COMMITTED):
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         return []
 
-    def _refuse_delegated(self, event: Answered | Resolved) -> None:
+    def _require_final_verdict(self, event: ResourceDecided | Resolved) -> None:
         if event.verdict is Verdict.DELEGATED:
-            raise self._refuse(event)
+            raise self._illegal_event(event)
 
     # Transitions for phase two.
 
@@ -437,23 +443,23 @@ class Transaction:
         self.phase = Phase.COMMITTING
         self.reason, self.retryable = "", False
         named = {branch.id: branch for branch in decision.branches}
-        self._named = frozenset(named)
+        self._committed_ids = frozenset(named)
         actions: list[Action] = []
         for name, branch in named.items():
             if self._is_ready(name):
                 continue
             # A branch recorded as finished but seen prepared has reappeared: commit it again.
             if name not in ended or name in self._enlisted:
-                actions.append(self._send(Commit(self._where_seen(branch))))
+                actions.append(self._track_request(Commit(self._locate_branch(branch))))
         last = decision.last_resource.id if decision.last_resource else None
         for branch_id in self._enlisted:
-            if branch_id in self._named or branch_id == last:
+            if branch_id in self._committed_ids or branch_id == last:
                 continue
             vote = self._votes.get(branch_id)
             # A prepared branch that is missing from the decision is not part of the commit.
             read_only = vote is not None and vote.kind is VoteKind.READ_ONLY
-            branch = self._branch(branch_id)
-            actions.append(self._send(Commit(branch) if read_only else Rollback(branch)))
+            branch = self._get_branch(branch_id)
+            actions.append(self._track_request(Commit(branch) if read_only else Rollback(branch)))
         if not actions:
             self.phase = Phase.ENDED
         return actions
@@ -463,14 +469,14 @@ class Transaction:
         self.phase = Phase.ROLLING_BACK
         known = {branch.id: branch for branch in self.branches}
         if self._decision is not None:
-            known |= {item.id: self._where_seen(item) for item in self._decision.branches}
+            known |= {item.id: self._locate_branch(item) for item in self._decision.branches}
             if self._decision.last_resource is not None:
                 known.pop(self._decision.last_resource.id, None)  # it has already aborted
         if not known:
             self.phase = Phase.ENDED
-        return [self._send(Rollback(branch)) for branch in known.values()]
+        return [self._track_request(Rollback(branch)) for branch in known.values()]
 
-    def _where_seen(self, named: Branch) -> Branch:
+    def _locate_branch(self, named: Branch) -> Branch:
         """Return the branch at the participant where it was seen prepared.
 
         That may differ from the recorded participant, which may have been renamed or cloned.
@@ -480,132 +486,134 @@ class Transaction:
             return named
         return Branch(named.xid, enlisted.branch.participant, named.token)
 
-    def _send(self, action: Commit | Rollback) -> Action:
+    def _track_request(self, action: Commit | Rollback) -> Action:
         branch = action.branch
         name = branch.id
-        self._unended[name] = branch
-        self._out[name] = self._out.get(name, 0) + 1
+        self._unfinished[name] = branch
+        self._open_requests[name] = self._open_requests.get(name, 0) + 1
         return action
 
-    def _finished(self, event: Finished) -> list[Action]:
-        if event.branch not in self._out:
-            raise self._refuse(event)
-        branch = self._unended.get(event.branch)
+    def _on_finished(self, event: Finished) -> list[Action]:
+        if event.branch not in self._open_requests:
+            raise self._illegal_event(event)
+        branch = self._unfinished.get(event.branch)
         if branch is None:
             return []  # a duplicate response to a repeated action
-        self._out[event.branch] -= 1
-        if self._out[event.branch] == 0:
-            del self._unended[event.branch]
-        if not self._unended:
+        self._open_requests[event.branch] -= 1
+        if self._open_requests[event.branch] == 0:
+            del self._unfinished[event.branch]
+        if not self._unfinished:
             self.phase = Phase.ENDED
-        if event.ending.kind is not EndingKind.FINISHED:
+        if event.ending.kind is not BranchOutcomeKind.FINISHED:
             self._heuristic[event.branch] = (branch, event.ending)
-            return [Report(branch, event.ending)]
-        return [Forget(event.branch)] if event.branch in self._named else []
+            return [ReportHeuristic(branch, event.ending)]
+        return [Forget(event.branch)] if event.branch in self._committed_ids else []
 
-    def _voted_too_late(self, event: Voted) -> list[Action]:
+    def _on_late_vote(self, event: Voted) -> list[Action]:
         """Handle a vote that arrives in phase two: roll back unless the decision covers it."""
         last = self._decision.last_resource if self._decision else None
-        ended_by_decision = event.branch in self._named or (last and event.branch == last.id)
-        if not self._take_vote(event) or ended_by_decision:
+        ended_by_decision = event.branch in self._committed_ids or (
+            last and event.branch == last.id
+        )
+        if not self._store_vote(event) or ended_by_decision:
             return []
         if event.vote.kind is VoteKind.ABORTED:
             return []
         if self.phase is Phase.ENDED:
             committed = self.outcome is Outcome.COMMITTED
             self.phase = Phase.COMMITTING if committed else Phase.ROLLING_BACK
-        return [self._send(Rollback(self._branch(event.branch)))]
+        return [self._track_request(Rollback(self._get_branch(event.branch)))]
 
-    def _nothing(self, event: Event) -> list[Action]:
+    def _ignore(self, event: Event) -> list[Action]:
         return []
 
-    def _branch(self, branch_id: BranchId) -> Branch:
+    def _get_branch(self, branch_id: BranchId) -> Branch:
         branch = self._enlisted[branch_id].branch
         vote = self._votes.get(branch_id)
         if vote is None or not vote.token:
             return branch
         return Branch(branch.xid, branch.participant, vote.token)
 
-    def _give_reason(self, reason: str, retryable: bool) -> None:
+    def _set_reason(self, reason: str, retryable: bool) -> None:
         """Store the reason unless one is set. The first reason is the cause of later ones."""
         if not self.reason:
             self.reason, self.retryable = reason, retryable
 
-    def _refuse(self, event: Event) -> ProtocolError:
+    def _illegal_event(self, event: Event) -> ProtocolError:
         return ProtocolError(f"{event!r} is illegal for {self!r}")
 
 
-_T = Transaction
-_ENDING = (Phase.COMMITTING, Phase.ROLLING_BACK, Phase.ENDED)
+_Machine = TransactionStateMachine
+_COMPLETION_PHASES = (Phase.COMMITTING, Phase.ROLLING_BACK, Phase.ENDED)
 
 RULES: dict[tuple[Phase, type], Callable[..., list[Action]]] = {
-    (Phase.ACTIVE, Enlisted): _T._enlist,
-    (Phase.ACTIVE, Published): _T._publish,
-    (Phase.ACTIVE, CommitRequested): _T._commit_requested,
-    (Phase.ACTIVE, AbortRequested): _T._abort_requested,
-    (Phase.PREPARING, Published): _T._publish,
-    (Phase.PREPARING, Voted): _T._voted,
-    (Phase.PREPARING, AbortRequested): _T._abort_requested,
+    (Phase.ACTIVE, Enlisted): _Machine._enlist,
+    (Phase.ACTIVE, Published): _Machine._publish,
+    (Phase.ACTIVE, CommitRequested): _Machine._on_commit_requested,
+    (Phase.ACTIVE, AbortRequested): _Machine._on_abort_requested,
+    (Phase.PREPARING, Published): _Machine._publish,
+    (Phase.PREPARING, Voted): _Machine._on_voted,
+    (Phase.PREPARING, AbortRequested): _Machine._on_abort_requested,
     # Published is absent: an id that is committed in one phase must not leave the process.
-    (Phase.ONE_PHASE, Answered): _T._answered_one_phase,
-    (Phase.ONE_PHASE, AbortRequested): _T._nothing,
-    (Phase.COMMIT_PROPOSED, Published): _T._nothing,
-    (Phase.COMMIT_PROPOSED, AbortRequested): _T._abort_while_commit_is_proposed,
-    (Phase.COMMIT_PROPOSED, Decided): _T._decided,
-    (Phase.COMMIT_PROPOSED, Refused): _T._refused,
-    (Phase.COMMIT_PROPOSED, ClaimStands): _T._claim_stands,
-    (Phase.COMMIT_PROPOSED, NotRecorded): _T._not_recorded,
-    (Phase.ABORT_PROPOSED, Published): _T._nothing,
-    (Phase.ABORT_PROPOSED, Voted): _T._remember_vote,
-    (Phase.ABORT_PROPOSED, AbortRequested): _T._nothing,
-    (Phase.ABORT_PROPOSED, Decided): _T._decided,
-    (Phase.ABORT_PROPOSED, Refused): _T._refused,
-    (Phase.ABORT_PROPOSED, ClaimStands): _T._nothing,
-    (Phase.DELEGATED, Published): _T._nothing,
-    (Phase.DELEGATED, Voted): _T._remember_vote,
-    (Phase.DELEGATED, AbortRequested): _T._nothing,
-    (Phase.DELEGATED, Decided): _T._decided_while_delegated,
-    (Phase.DELEGATED, Refused): _T._nothing,
-    (Phase.DELEGATED, ClaimStands): _T._nothing,
-    (Phase.DELEGATED, Answered): _T._answered_delegated,
+    (Phase.ONE_PHASE, ResourceDecided): _Machine._on_one_phase_result,
+    (Phase.ONE_PHASE, AbortRequested): _Machine._ignore,
+    (Phase.COMMIT_PROPOSED, Published): _Machine._ignore,
+    (Phase.COMMIT_PROPOSED, AbortRequested): _Machine._abort_while_commit_is_proposed,
+    (Phase.COMMIT_PROPOSED, Decided): _Machine._on_decided,
+    (Phase.COMMIT_PROPOSED, ProposalRejected): _Machine._on_proposal_rejected,
+    (Phase.COMMIT_PROPOSED, ClaimConflict): _Machine._on_claim_conflict,
+    (Phase.COMMIT_PROPOSED, NotRecorded): _Machine._on_not_recorded,
+    (Phase.ABORT_PROPOSED, Published): _Machine._ignore,
+    (Phase.ABORT_PROPOSED, Voted): _Machine._store_late_vote,
+    (Phase.ABORT_PROPOSED, AbortRequested): _Machine._ignore,
+    (Phase.ABORT_PROPOSED, Decided): _Machine._on_decided,
+    (Phase.ABORT_PROPOSED, ProposalRejected): _Machine._on_proposal_rejected,
+    (Phase.ABORT_PROPOSED, ClaimConflict): _Machine._ignore,
+    (Phase.DELEGATED, Published): _Machine._ignore,
+    (Phase.DELEGATED, Voted): _Machine._store_late_vote,
+    (Phase.DELEGATED, AbortRequested): _Machine._ignore,
+    (Phase.DELEGATED, Decided): _Machine._on_decided_while_delegated,
+    (Phase.DELEGATED, ProposalRejected): _Machine._ignore,
+    (Phase.DELEGATED, ClaimConflict): _Machine._ignore,
+    (Phase.DELEGATED, ResourceDecided): _Machine._on_last_resource_result,
     # A read-only branch released while the outcome was unknown may respond only now.
-    (Phase.DELEGATED, Finished): _T._nothing,
-    (Phase.ANSWERED, Published): _T._nothing,
-    (Phase.ANSWERED, Voted): _T._remember_vote,
-    (Phase.ANSWERED, AbortRequested): _T._nothing,
-    (Phase.ANSWERED, Decided): _T._decided_while_delegated,
+    (Phase.DELEGATED, Finished): _Machine._ignore,
+    (Phase.ANSWERED, Published): _Machine._ignore,
+    (Phase.ANSWERED, Voted): _Machine._store_late_vote,
+    (Phase.ANSWERED, AbortRequested): _Machine._ignore,
+    (Phase.ANSWERED, Decided): _Machine._on_decided_while_delegated,
     # The record may be purged before the verdict is added, if another process resolved it.
-    (Phase.ANSWERED, Refused): _T._refused,
-    (Phase.ANSWERED, ClaimStands): _T._nothing,
-    (Phase.ANSWERED, Answered): _T._nothing,
-    (Phase.ANSWERED, Finished): _T._nothing,
-    (Phase.ANSWERED, Resolved): _T._resolved,
-    (Phase.UNKNOWN, Published): _T._nothing,
-    (Phase.UNKNOWN, AbortRequested): _T._nothing,
-    (Phase.UNKNOWN, Voted): _T._remember_vote,
-    (Phase.UNKNOWN, Decided): _T._decided,
-    (Phase.UNKNOWN, Refused): _T._nothing,
-    (Phase.UNKNOWN, ClaimStands): _T._nothing,
-    (Phase.UNKNOWN, NotRecorded): _T._nothing,
-    (Phase.UNKNOWN, Answered): _T._nothing,
-    (Phase.UNKNOWN, Resolved): _T._resolved,
-    (Phase.UNKNOWN, Finished): _T._nothing,
-    (Phase.IN_DOUBT, AbortRequested): _T._abort_in_doubt,
+    (Phase.ANSWERED, ProposalRejected): _Machine._on_proposal_rejected,
+    (Phase.ANSWERED, ClaimConflict): _Machine._ignore,
+    (Phase.ANSWERED, ResourceDecided): _Machine._ignore,
+    (Phase.ANSWERED, Finished): _Machine._ignore,
+    (Phase.ANSWERED, Resolved): _Machine._on_resolved,
+    (Phase.UNKNOWN, Published): _Machine._ignore,
+    (Phase.UNKNOWN, AbortRequested): _Machine._ignore,
+    (Phase.UNKNOWN, Voted): _Machine._store_late_vote,
+    (Phase.UNKNOWN, Decided): _Machine._on_decided,
+    (Phase.UNKNOWN, ProposalRejected): _Machine._ignore,
+    (Phase.UNKNOWN, ClaimConflict): _Machine._ignore,
+    (Phase.UNKNOWN, NotRecorded): _Machine._ignore,
+    (Phase.UNKNOWN, ResourceDecided): _Machine._ignore,
+    (Phase.UNKNOWN, Resolved): _Machine._on_resolved,
+    (Phase.UNKNOWN, Finished): _Machine._ignore,
+    (Phase.IN_DOUBT, AbortRequested): _Machine._abort_in_doubt,
     # The response to a concurrently proposed abort may arrive first.
-    (Phase.ROLLING_BACK, NotRecorded): _T._nothing,
-    (Phase.ENDED, NotRecorded): _T._nothing,
+    (Phase.ROLLING_BACK, NotRecorded): _Machine._ignore,
+    (Phase.ENDED, NotRecorded): _Machine._ignore,
 }
 """The legal transitions. The diagram in docs/protocol.md is generated from this table."""
 
-for _phase in _ENDING:
+for _phase in _COMPLETION_PHASES:
     RULES |= {
-        (_phase, Published): _T._nothing,
-        (_phase, AbortRequested): _T._nothing,
-        (_phase, Voted): _T._voted_too_late,
-        (_phase, Decided): _T._decided_again,
-        (_phase, Refused): _T._nothing,
-        (_phase, ClaimStands): _T._nothing,
-        (_phase, Answered): _T._answered_again,
-        (_phase, Resolved): _T._answered_again,
-        (_phase, Finished): _T._finished,
+        (_phase, Published): _Machine._ignore,
+        (_phase, AbortRequested): _Machine._ignore,
+        (_phase, Voted): _Machine._on_late_vote,
+        (_phase, Decided): _Machine._on_duplicate_decision,
+        (_phase, ProposalRejected): _Machine._ignore,
+        (_phase, ClaimConflict): _Machine._ignore,
+        (_phase, ResourceDecided): _Machine._on_duplicate_verdict,
+        (_phase, Resolved): _Machine._on_duplicate_verdict,
+        (_phase, Finished): _Machine._on_finished,
     }

@@ -13,7 +13,7 @@ from shlex import quote
 from typing import Any
 from unicodedata import combining
 
-_UNSEEN = re.compile(
+_INVISIBLE = re.compile(
     "["
     r"\x00-\x08\x0a-\x1f\x7f-\x9f"  # control characters except tab
     r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional controls
@@ -24,54 +24,56 @@ _UNSEEN = re.compile(
     r"\ud800-\udfff"  # lone surrogates, which cannot be printed
     "]"
 )
-_VARIANTS = re.compile(r"[\ufe00-\ufe0f\U000e0100-\U000e01ef]")
+_VARIATION_SELECTORS = re.compile(r"[\ufe00-\ufe0f\U000e0100-\U000e01ef]")
 _JOINERS = "\u200c\u200d"
 _VIRAMA = 9
-_LAST_ALONE = "\u058f"
+_LAST_NON_JOINING = "\u058f"
 """Scripts up to this code point, such as Latin, use no joiners. Later ones and emoji do."""
 
 
-def visible(text: object) -> str:
+def escape_text(text: object) -> str:
     """Return `str(text)` as one line, with invisible characters escaped. Idempotent."""
     plain = str(text)
-    return plain if plain.isascii() and plain.isprintable() else _UNSEEN.sub(_written, plain)
+    return (
+        plain if plain.isascii() and plain.isprintable() else _INVISIBLE.sub(_escape_match, plain)
+    )
 
 
-def typed(text: str) -> str:
+def shell_quote(text: str) -> str:
     """Quote a command argument so that it displays safely and the shell parses it as `text`."""
-    if visible(text) == text:
+    if escape_text(text) == text:
         return quote(text)
     quoted = text.replace("\\", "\\\\").replace("'", "\\'")
-    return f"$'{visible(quoted)}'"
+    return f"$'{escape_text(quoted)}'"
 
 
-def visible_json(value: object, **options: Any) -> str:
+def dump_safe_json(value: object, **options: Any) -> str:
     """Serialize like `json.dumps`, escaping only the non-ASCII characters that are invisible."""
-    return escaped(json.dumps(value, ensure_ascii=False, **options))
+    return escape_json(json.dumps(value, ensure_ascii=False, **options))
 
 
-def escaped(text: str) -> str:
+def escape_json(text: str) -> str:
     """Return equivalent JSON with invisible characters replaced by JSON escapes."""
-    return _UNSEEN.sub(lambda match: json.dumps(match[0])[1:-1], text)
+    return _INVISIBLE.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
-def _written(match: re.Match[str]) -> str:
+def _escape_match(match: re.Match[str]) -> str:
     text, index, character = match.string, match.start(), match[0]
-    if _belongs(text[index - 1 : index], character, text[index + 1 : index + 2]):
+    if _affects_shaping(text[index - 1 : index], character, text[index + 1 : index + 2]):
         return character
     code_point = ord(character)
     # Shells read \x85 as a byte, not as a character.
     return f"\\u{code_point:04x}" if 0x7F < code_point < 0x100 else ascii(character)[1:-1]
 
 
-def _belongs(before: str, character: str, after: str) -> bool:
+def _affects_shaping(before: str, character: str, after: str) -> bool:
     """Return True if the character shapes its neighbors, as in Persian, Hindi, names and emoji."""
     if character in _JOINERS:
         joined = all(
-            neighbor > _LAST_ALONE and neighbor.isprintable() for neighbor in (before, after)
+            neighbor > _LAST_NON_JOINING and neighbor.isprintable() for neighbor in (before, after)
         )
         return joined or (before != "" and combining(before) == _VIRAMA)
-    if _VARIANTS.match(character):
-        chosen = before > _LAST_ALONE or (before != "" and before in "0123456789#*©®")
-        return chosen and _UNSEEN.match(before) is None
+    if _VARIATION_SELECTORS.match(character):
+        chosen = before > _LAST_NON_JOINING or (before != "" and before in "0123456789#*©®")
+        return chosen and _INVISIBLE.match(before) is None
     return False

@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Any
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.events import (
     Action,
-    Answered,
     AskLastResource,
-    Carry,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitOnePhase,
+    CommitWithDecision,
     Decide,
     Decided,
     Enlisted,
@@ -28,20 +27,21 @@ from syncpoint.coordinator.events import (
     Finished,
     NotRecorded,
     Prepare,
-    Refused,
+    ProposalRejected,
+    ResourceDecided,
     Rollback,
     Voted,
 )
-from syncpoint.coordinator.extras import to_install
+from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.model import BranchId, Phase
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.engine.driver import Driver
+    from syncpoint.coordinator.engine.driver import TransactionDriver
 
 _api: Any = None
 _tracer: Any = None
-_NOTHING = nullcontext()
+_NO_SPAN = nullcontext()
 
 _DECISION = BranchId("")
 
@@ -60,7 +60,7 @@ def install(provider: Any = None) -> None:
         from opentelemetry import propagate, trace
     except ImportError as error:
         raise ConfigurationError(
-            f"spans need OpenTelemetry: {to_install('otel')} ({error})"
+            f"spans need OpenTelemetry: {install_command('otel')} ({error})"
         ) from error
     _api = trace, propagate
     _tracer = trace.get_tracer("syncpoint", tracer_provider=provider)
@@ -72,19 +72,19 @@ def uninstall() -> None:
     _tracer = None
 
 
-def watch(driver: Driver, headers: Mapping[str, str] | None = None) -> None:
+def trace_transaction(driver: TransactionDriver, headers: Mapping[str, str] | None = None) -> None:
     """Trace the driver's transaction, as a child of the trace in `headers` if given."""
     if _tracer is not None:
-        driver.spans = Spans(driver.core, _api[1].extract(headers) if headers else None)
+        driver.spans = TransactionSpans(driver.core, _api[1].extract(headers) if headers else None)
 
 
-def end(driver: Driver) -> None:
+def end_trace(driver: TransactionDriver) -> None:
     """End the spans of a transaction that this driver stops handling before it has finished."""
     if driver.spans is not None:
         driver.spans.close()
 
 
-def headers_of(driver: Driver) -> dict[str, str]:
+def get_trace_headers(driver: TransactionDriver) -> dict[str, str]:
     """Return the headers that make a called service's spans children of this transaction's."""
     headers: dict[str, str] = {}
     if driver.spans is not None:
@@ -96,16 +96,16 @@ class SagaSpan:
     """The span of a saga in one process. It lasts until `end` and is the parent of step spans."""
 
     def __init__(self, name: str, **attributes: str) -> None:
-        self._span = None if _tracer is None else _start(name, None, attributes)
+        self._span = None if _tracer is None else _start_span(name, None, attributes)
 
-    def inside(self, name: str, **attributes: str) -> AbstractContextManager[None]:
+    def child(self, name: str, **attributes: str) -> AbstractContextManager[None]:
         """Return a context manager for a child span, which is the current span inside the block."""
-        return _NOTHING if self._span is None else self._inside(name, attributes)
+        return _NO_SPAN if self._span is None else self._child(name, attributes)
 
     @contextmanager
-    def _inside(self, name: str, attributes: dict[str, str]) -> Iterator[None]:
+    def _child(self, name: str, attributes: dict[str, str]) -> Iterator[None]:
         trace = _api[0]
-        span = _start(name, trace.set_span_in_context(self._span), attributes)
+        span = _start_span(name, trace.set_span_in_context(self._span), attributes)
         with trace.use_span(span, end_on_exit=True):
             yield
 
@@ -114,40 +114,40 @@ class SagaSpan:
             self._span.end()
 
 
-class Spans:
+class TransactionSpans:
     """The spans of one transaction, updated by its driver at each state machine step."""
 
-    def __init__(self, core: Transaction, parent: Any) -> None:
+    def __init__(self, core: TransactionStateMachine, parent: Any) -> None:
         self._core = core
-        self._whole = _start("transaction", parent, {"transaction": core.id})
-        self.context = _api[0].set_span_in_context(self._whole)
+        self._root = _start_span("transaction", parent, {"transaction": core.id})
+        self.context = _api[0].set_span_in_context(self._root)
         self._branches: dict[BranchId, Any] = {}
-        self._asked: dict[BranchId, Any] = {}
+        self._requests: dict[BranchId, Any] = {}
 
-    def tell(self, event: Event, actions: Iterable[Action]) -> None:
+    def record_step(self, event: Event, actions: Iterable[Action]) -> None:
         """End the spans that `event` completes, and start spans for the resulting `actions`."""
         match event:
             case Enlisted(branch):
                 self._branches[branch.id] = self._start("branch", participant=branch.participant)
             case Voted(branch_id, vote):
-                self._end_asked(branch_id, vote=vote.kind)
+                self._end_request(branch_id, vote=vote.kind)
             case Finished(branch_id, ending):
-                self._end_asked(branch_id, ending=ending.kind)
+                self._end_request(branch_id, ending=ending.kind)
                 self._end(self._branches.pop(branch_id, None))
             case Decided(decision):
-                self._end_asked(_DECISION, verdict=decision.verdict)
-            case Refused() | ClaimStands() | NotRecorded():
-                self._end_asked(_DECISION, verdict="refused")
-            case Answered(verdict):
-                for branch_id in list(self._asked):
-                    self._end_asked(branch_id, verdict=verdict)
+                self._end_request(_DECISION, verdict=decision.verdict)
+            case ProposalRejected() | ClaimConflict() | NotRecorded():
+                self._end_request(_DECISION, verdict="refused")
+            case ResourceDecided(verdict):
+                for branch_id in list(self._requests):
+                    self._end_request(branch_id, verdict=verdict)
         for action in actions:
             match action:
-                case Decide() | Carry():
-                    self._asked[_DECISION] = self._start("decision")
+                case Decide() | CommitWithDecision():
+                    self._requests[_DECISION] = self._start("decision")
                 case Prepare(branch):
                     parent = self._branches.get(branch.id)
-                    self._asked[branch.id] = self._start("prepare", parent)
+                    self._requests[branch.id] = self._start("prepare", parent)
                 case (
                     Commit(branch)
                     | Rollback(branch)
@@ -155,26 +155,26 @@ class Spans:
                     | AskLastResource(branch)
                 ):
                     parent = self._branches.get(branch.id)
-                    self._asked[branch.id] = self._start("finish", parent)
+                    self._requests[branch.id] = self._start("finish", parent)
         if self._core.phase in (Phase.ENDED, Phase.UNKNOWN):
             self.close()
 
     def close(self) -> None:
         """End all open spans."""
-        for branch_id in list(self._asked):
-            self._end_asked(branch_id)
+        for branch_id in list(self._requests):
+            self._end_request(branch_id)
         while self._branches:
             self._end(self._branches.popitem()[1])
-        if self._whole.is_recording():
+        if self._root.is_recording():
             outcome = self._core.outcome
-            self._end(self._whole, outcome="" if outcome is None else outcome)
+            self._end(self._root, outcome="" if outcome is None else outcome)
 
     def _start(self, name: str, parent: Any = None, **attributes: str) -> Any:
         context = self.context if parent is None else _api[0].set_span_in_context(parent)
-        return _start(name, context, attributes)
+        return _start_span(name, context, attributes)
 
-    def _end_asked(self, branch_id: BranchId, **attributes: str) -> None:
-        self._end(self._asked.pop(branch_id, None), **attributes)
+    def _end_request(self, branch_id: BranchId, **attributes: str) -> None:
+        self._end(self._requests.pop(branch_id, None), **attributes)
 
     def _end(self, span: Any, **attributes: str) -> None:
         if span is not None:
@@ -183,7 +183,7 @@ class Spans:
             span.end()
 
 
-def _start(name: str, context: Any, attributes: Mapping[str, str]) -> Any:
+def _start_span(name: str, context: Any, attributes: Mapping[str, str]) -> Any:
     tracer = _tracer or _api[0].get_tracer("syncpoint")  # open traces continue after `uninstall`
     prefixed = {f"syncpoint.{key}": value for key, value in attributes.items()}
     return tracer.start_span(f"syncpoint.{name}", context=context, attributes=prefixed)

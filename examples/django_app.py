@@ -19,8 +19,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint import (
     AlreadyDecided,
-    AnotherRequest,
     Coordinator,
+    IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
     TransactionAborted,
@@ -114,7 +114,7 @@ class Answers(MiddlewareMixin):
         match error:
             case AlreadyDecided():
                 return JsonResponse({"transaction": error.transaction_id})
-            case AnotherRequest():
+            case IdempotencyKeyConflict():
                 return JsonResponse({"error": "this key was used before"}, status=422)
             case OutcomeUnknown():
                 return JsonResponse({"transaction": error.transaction_id}, status=202)

@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import (
     AlreadyDecided,
-    AnotherRequest,
     Coordinator,
+    IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
     TransactionAborted,
@@ -90,7 +90,7 @@ async def answer(request: Request, error: TransactionError) -> JSONResponse:
     match error:
         case AlreadyDecided():  # only where no result was recorded
             return JSONResponse({"transaction": error.transaction_id, "outcome": error.outcome})
-        case AnotherRequest():  # its text tells what the first one was
+        case IdempotencyKeyConflict():  # its text tells what the first one was
             return JSONResponse({"error": "this key was used for another request"}, 422)
         case OutcomeUnknown():
             where = {"Location": f"/transactions/{error.transaction_id}"}

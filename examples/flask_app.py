@@ -8,8 +8,8 @@ from flask import Flask, abort, request
 from flask.typing import ResponseReturnValue
 
 from syncpoint import (
-    AnotherRequest,
     Coordinator,
+    IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
     TransactionAborted,
@@ -56,8 +56,8 @@ def status(transaction_id: str) -> ResponseReturnValue:
         abort(404, str(error))
 
 
-@app.errorhandler(AnotherRequest)
-def another(error: AnotherRequest) -> ResponseReturnValue:
+@app.errorhandler(IdempotencyKeyConflict)
+def another(error: IdempotencyKeyConflict) -> ResponseReturnValue:
     return {"error": "this key was used for another request"}, 422
 
 

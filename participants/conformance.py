@@ -27,8 +27,8 @@ from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
-    Ending,
-    EndingKind,
+    BranchOutcome,
+    BranchOutcomeKind,
     LogId,
     MemberId,
     TransactionId,
@@ -36,9 +36,13 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding, OnePhase, Participant
-from syncpoint.coordinator.transaction.context import enter, leave
-from syncpoint.coordinator.transaction.hooks import AfterEnd, BeforeCommit, Hooks
+from syncpoint.coordinator.participant import OnePhase, Participant, ParticipantBinding
+from syncpoint.coordinator.transaction.context import reset_current, set_current
+from syncpoint.coordinator.transaction.hooks import (
+    AfterCompletionCallback,
+    BeforeCommitCallback,
+    TransactionHooks,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 TRIAL_SECONDS = 30.0
@@ -76,13 +80,13 @@ class TrialTransaction:
     token = None
     guarding = ()
 
-    def __init__(self, binding: Binding, seconds: float = TRIAL_SECONDS) -> None:
+    def __init__(self, binding: ParticipantBinding, seconds: float = TRIAL_SECONDS) -> None:
         self.id = TransactionId(str(uuid7()))
         self.log_id = binding.log
         self.loop = asyncio.get_running_loop()
         self.deadline = self.waits_end = self.loop.time() + seconds
         self.is_over = self.has_ended = False
-        self.hooks = Hooks()
+        self.hooks = TransactionHooks()
         self.branches: list[Branch] = []
         self._member = binding.member
 
@@ -93,10 +97,10 @@ class TrialTransaction:
     async def admit(self) -> None:
         """Do nothing: a trial has no concurrency limit."""
 
-    def before_commit(self, call: BeforeCommit) -> None:
+    def before_commit(self, call: BeforeCommitCallback) -> None:
         self.hooks.before_commit.append(call)
 
-    def after_end(self, call: AfterEnd) -> None:
+    def after_end(self, call: AfterCompletionCallback) -> None:
         self.hooks.after_end.append(call)
 
     async def enlist(
@@ -119,7 +123,7 @@ class TrialTransaction:
         return branch
 
 
-def binding(log: LogId | None = None) -> Binding:
+def binding(log: LogId | None = None) -> ParticipantBinding:
     """Create a binding for a new member.
 
     Args:
@@ -128,13 +132,13 @@ def binding(log: LogId | None = None) -> Binding:
     Returns:
         A binding to pass to `Participant.open`.
     """
-    return Binding(
+    return ParticipantBinding(
         log or LogId(secrets.token_hex(8)), MemberId(secrets.token_hex(8)), "conformance"
     )
 
 
 @asynccontextmanager
-async def opened(harness: Harness, bound: Binding) -> AsyncIterator[Participant]:
+async def opened(harness: Harness, bound: ParticipantBinding) -> AsyncIterator[Participant]:
     """Open a participant for the duration of the block.
 
     Args:
@@ -153,7 +157,9 @@ async def opened(harness: Harness, bound: Binding) -> AsyncIterator[Participant]
 
 
 @asynccontextmanager
-async def trial(bound: Binding, seconds: float = TRIAL_SECONDS) -> AsyncIterator[TrialTransaction]:
+async def trial(
+    bound: ParticipantBinding, seconds: float = TRIAL_SECONDS
+) -> AsyncIterator[TrialTransaction]:
     """Run the block in a trial transaction. On exit, enlistment closes but branches stay open.
 
     Args:
@@ -164,16 +170,16 @@ async def trial(bound: Binding, seconds: float = TRIAL_SECONDS) -> AsyncIterator
         The transaction.
     """
     transaction = TrialTransaction(bound, seconds)
-    previous = enter(cast(GlobalTransaction, transaction))
+    previous = set_current(cast(GlobalTransaction, transaction))
     try:
         yield transaction
         await transaction.hooks.run_before_commit()
     finally:
         transaction.is_over = True
-        leave(previous)
+        reset_current(previous)
 
 
-async def prepared(harness: Harness, participant: Participant, bound: Binding) -> Branch:
+async def prepared(harness: Harness, participant: Participant, bound: ParticipantBinding) -> Branch:
     """Write one item in a new branch and prepare it.
 
     Args:
@@ -233,7 +239,10 @@ async def check_commit_of_rolled_back_is_heuristic(harness: Harness) -> None:
         branch = await prepared(harness, participant, bound)
         assert await participant.rollback(branch) == FINISHED
         ending = await participant.commit(branch)
-        assert ending.kind in (EndingKind.HEURISTIC_ROLLBACK, EndingKind.HEURISTIC_HAZARD), ending
+        assert ending.kind in (
+            BranchOutcomeKind.HEURISTIC_ROLLBACK,
+            BranchOutcomeKind.HEURISTIC_HAZARD,
+        ), ending
         assert ending.evidence
 
 
@@ -244,7 +253,7 @@ async def check_rollback_of_committed_is_heuristic(harness: Harness) -> None:
         branch = await prepared(harness, participant, bound)
         assert await participant.commit(branch) == FINISHED
         ending = await participant.rollback(branch)
-        assert ending.kind is EndingKind.HEURISTIC_COMMIT, ending
+        assert ending.kind is BranchOutcomeKind.HEURISTIC_COMMIT, ending
         assert ending.evidence
 
 
@@ -301,9 +310,9 @@ async def check_six_may_commit_at_once(harness: Harness) -> None:
     async with opened(harness, bound) as participant, opened(harness, bound) as other:
         branch = await prepared(harness, participant, bound)
         endings = await asyncio.gather(
-            *(_until_answered(target.commit, branch) for target in (participant, other) * 3)
+            *(_retry_until_done(target.commit, branch) for target in (participant, other) * 3)
         )
-        assert [ending.kind for ending in endings] == [EndingKind.FINISHED] * 6, endings
+        assert [ending.kind for ending in endings] == [BranchOutcomeKind.FINISHED] * 6, endings
         assert await harness.count() == 1
 
 
@@ -366,7 +375,9 @@ async def check_one_phase(harness: Harness) -> None:
     assert await harness.count() == 1
 
 
-async def _until_answered(end: Callable[[Branch], Awaitable[Ending]], branch: Branch) -> Ending:
+async def _retry_until_done(
+    end: Callable[[Branch], Awaitable[BranchOutcome]], branch: Branch
+) -> BranchOutcome:
     """Retry a commit or rollback after any exception, as the engine does."""
     async with asyncio.timeout(TRIAL_SECONDS):
         while True:

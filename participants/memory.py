@@ -23,14 +23,14 @@ from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
-    Ending,
-    EndingKind,
+    BranchOutcome,
+    BranchOutcomeKind,
     Verdict,
     Vote,
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -81,11 +81,11 @@ class Memory:
         self.blocking = BlockingMemory(self)
         """The synchronous API."""
         self.store = store or MemoryStore()
-        self._binding: Binding | None = None
+        self._binding: ParticipantBinding | None = None
         self._process = 0
         # Keyed by the object, because reading a transaction's id forces its commit to be logged.
         self._xids: dict[GlobalTransaction, Xid] = {}
-        self._open: dict[BranchId, dict[str, Any]] = {}
+        self._open_branches: dict[BranchId, dict[str, Any]] = {}
 
     @property
     def name(self) -> str:
@@ -109,7 +109,7 @@ class Memory:
         """
         transaction = required(f"{self._name}.put()", blocking=False)
         coroutine = self._put(transaction, key, value)
-        return transaction.hooks.handed_out.verb(f"{self._name}.put", coroutine)
+        return transaction.hooks.await_tracker.track_as(f"{self._name}.put", coroutine)
 
     def get(self, key: str) -> Coroutine[Any, Any, Any]:
         """Read a value in the current transaction.
@@ -125,7 +125,7 @@ class Memory:
         """
         transaction = required(f"{self._name}.get()", blocking=False)
         coroutine = self._get(transaction, key)
-        return transaction.hooks.handed_out.verb(f"{self._name}.get", coroutine)
+        return transaction.hooks.await_tracker.track_as(f"{self._name}.get", coroutine)
 
     async def _put(self, transaction: GlobalTransaction, key: str, value: Any) -> None:
         branch = await self._enlist(transaction)
@@ -134,13 +134,13 @@ class Memory:
             raise TransactionAborted(
                 f"{self._name}: {key!r} is being written by branch {holder}", retryable=True
             )
-        self._open[branch][key] = value
+        self._open_branches[branch][key] = value
 
     async def _get(self, transaction: GlobalTransaction, key: str) -> Any:
         branch = await self._enlist(transaction)
-        return self._open[branch].get(key, self.store.committed.get(key))
+        return self._open_branches[branch].get(key, self.store.committed.get(key))
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         if self._binding is not None and self._process != os.getpid():
             await self.close()  # the open state was inherited through a fork
         if self._binding is not None:
@@ -151,44 +151,46 @@ class Memory:
     async def close(self) -> None:
         """Roll back the open branches. Prepared branches remain."""
         self._binding = None
-        for branch in list(self._open):
+        for branch in list(self._open_branches):
             self._release(branch)
         self._xids.clear()
 
     async def prepare(self, xid: Xid) -> Vote:
-        writes = self._open.get(xid.branch)
+        writes = self._open_branches.get(xid.branch)
         if writes is None:
             return Vote(VoteKind.ABORTED, reason=f"nothing is open in {self._name} under {xid}")
         if not writes:
             return Vote(VoteKind.READ_ONLY)
         self.store.prepared[xid.branch] = (xid, writes)
-        self._close_work(xid.branch)
+        self._close_branch(xid.branch)
         return Vote(VoteKind.PREPARED, token=b"\x01")
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         if branch.id in self.store.prepared:
             self._apply(self.store.prepared.pop(branch.id)[1])
             self.store.ended[branch.id] = Verdict.COMMIT
             self._release(branch.id)
             return FINISHED
-        if self._open.get(branch.id):
+        if self._open_branches.get(branch.id):
             raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
-        if branch.id in self._open or not branch.token:
+        if branch.id in self._open_branches or not branch.token:
             self._release(branch.id)  # it had written nothing
             return FINISHED
         if self.store.ended.get(branch.id) is Verdict.COMMIT:
             return FINISHED
-        return Ending(EndingKind.HEURISTIC_ROLLBACK, f"{self._name} holds no branch {branch.xid}")
+        return BranchOutcome(
+            BranchOutcomeKind.HEURISTIC_ROLLBACK, f"{self._name} holds no branch {branch.xid}"
+        )
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         if self.store.ended.get(branch.id) is Verdict.COMMIT:
-            return Ending(EndingKind.HEURISTIC_COMMIT, f"{branch.xid} was committed")
+            return BranchOutcome(BranchOutcomeKind.HEURISTIC_COMMIT, f"{branch.xid} was committed")
         self.store.prepared.pop(branch.id, None)
         self._release(branch.id)
         return FINISHED
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
-        writes = self._open.get(branch.id)
+        writes = self._open_branches.get(branch.id)
         if writes is None:
             return Verdict.ABORT, f"nothing is open in {self._name} under {branch.xid}", False
         self._apply(writes)
@@ -196,29 +198,30 @@ class Memory:
         return Verdict.COMMIT, "", False
 
     async def recover(self) -> Collection[Branch]:
-        log = self._bound().log
+        log = self._require_binding().log
         xids = [xid for xid, _ in self.store.prepared.values()]
         return [Branch(xid, self._name) for xid in xids if xid.log == log]
 
     def __repr__(self) -> str:
         return (
-            f"<Memory {self._name!r} {len(self._open)} open, {len(self.store.prepared)} prepared>"
+            f"<Memory {self._name!r} {len(self._open_branches)} open, "
+            f"{len(self.store.prepared)} prepared>"
         )
 
     async def _enlist(self, transaction: GlobalTransaction) -> BranchId:
-        if transaction.log_id != self._bound().log:
+        if transaction.log_id != self._require_binding().log:
             raise ConfigurationError(f"{self._name} was opened by another coordinator")
         xid = self._xids.get(transaction)
         if xid is None:
             await transaction.admit()
             xid = await transaction.enlist(self, one_phase=True)
             self._xids[transaction] = xid
-            self._open[xid.branch] = {}
-        if xid.branch not in self._open or transaction.is_over:
+            self._open_branches[xid.branch] = {}
+        if xid.branch not in self._open_branches or transaction.is_over:
             raise TransactionError(f"{self._name}: the transaction of {xid} is over")
         return xid.branch
 
-    def _bound(self) -> Binding:
+    def _require_binding(self) -> ParticipantBinding:
         if self._binding is None:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
@@ -234,11 +237,11 @@ class Memory:
                 self.store.committed[key] = value
 
     def _release(self, branch: BranchId) -> None:
-        self._close_work(branch)
+        self._close_branch(branch)
         for key in [key for key, holder in self.store.writers.items() if holder == branch]:
             del self.store.writers[key]
 
-    def _close_work(self, branch: BranchId) -> None:
-        self._open.pop(branch, None)
+    def _close_branch(self, branch: BranchId) -> None:
+        self._open_branches.pop(branch, None)
         for transaction in [key for key, xid in self._xids.items() if xid.branch == branch]:
             del self._xids[transaction]

@@ -9,27 +9,29 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from syncpoint.saga.dialogue import Arrived, Asked, Told
-from syncpoint.saga.model import JournalEvent, Sent, SentId, SetAside, Validated
+from syncpoint.saga.dialogue import EventDelivered, RecordCommand, SagaCommand
+from syncpoint.saga.model import EventRejected, EventSent, EventValidated, JournalEvent, SentEventId
 
 
-class Arrivals:
+class EventValidations:
     """The validation outcomes that a journal holds, by event."""
 
     def __init__(self, history: Iterable[JournalEvent] = ()) -> None:
-        self._outcomes: dict[SentId, Validated | SetAside] = {
-            event.sent: event for event in history if isinstance(event, Validated | SetAside)
+        self._outcomes: dict[SentEventId, EventValidated | EventRejected] = {
+            event.sent: event
+            for event in history
+            if isinstance(event, EventValidated | EventRejected)
         }
 
-    def deliver(self, sent: Sent, awaited_schema: bytes) -> Arrived:
+    def deliver(self, sent: EventSent, awaited_schema: bytes) -> EventDelivered:
         """Return the response for a saga function that receives `sent`."""
-        return Arrived(sent.id, sent.value, awaited_schema, self._outcomes.get(sent.id))
+        return EventDelivered(sent.id, sent.value, awaited_schema, self._outcomes.get(sent.id))
 
 
-def with_outcome(delivered: Arrived, commands: Sequence[Asked]) -> Arrived:
+def with_outcome(delivered: EventDelivered, commands: Sequence[SagaCommand]) -> EventDelivered:
     """Add the validation outcome that the saga function reported after it received the event."""
-    events = (command.remark for command in commands if isinstance(command, Told))
+    events = (command.event for command in commands if isinstance(command, RecordCommand))
     for event in events:
-        if isinstance(event, Validated | SetAside) and event.sent == delivered.sent:
+        if isinstance(event, EventValidated | EventRejected) and event.sent == delivered.sent:
             return msgspec.structs.replace(delivered, outcome=event)
     return delivered

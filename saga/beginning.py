@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
 
 
-def in_the_order_given(coroutine: object, function: str) -> Sequence[Coroutine[Any, Any, Any]]:
+def get_as_completed_batch(coroutine: object, function: str) -> Sequence[Coroutine[Any, Any, Any]]:
     """Return the coroutines that `as_completed` is starting with this one; empty for other callers.
 
     Must be called directly by the loop's `create_task`. `function` names the saga function in
@@ -28,7 +28,9 @@ def in_the_order_given(coroutine: object, function: str) -> Sequence[Coroutine[A
     argument = asyncio_compat.as_completed_argument(sys._getframe(2))
     if argument is None:
         return ()
-    batch = [item for item in argument if asyncio.iscoroutine(item)] if _is_listed(argument) else []
+    batch = (
+        [item for item in argument if asyncio.iscoroutine(item)] if _is_ordered(argument) else []
+    )
     if not any(item is coroutine for item in batch):
         raise ConfigurationError(
             f"{function} gave asyncio.as_completed() a {type(argument).__name__}, whose coroutines "
@@ -38,5 +40,5 @@ def in_the_order_given(coroutine: object, function: str) -> Sequence[Coroutine[A
     return batch
 
 
-def _is_listed(argument: object) -> bool:
+def _is_ordered(argument: object) -> bool:
     return isinstance(argument, list | tuple)

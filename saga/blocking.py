@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.saga import within
 from syncpoint.saga.handles import BlockingHandle, Handle
-from syncpoint.saga.started import StartedBlocking
+from syncpoint.saga.started import BlockingHandleAdapter
 
 if TYPE_CHECKING:
     from syncpoint.saga.sagas import Sagas
@@ -32,7 +32,7 @@ class BlockingSagas:
         Returns:
             A blocking handle for the same saga.
         """
-        return StartedBlocking(handle, self._wait)
+        return BlockingHandleAdapter(handle, self._wait)
 
     def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
@@ -85,7 +85,7 @@ class BlockingSagas:
             TimeoutError: No event arrived within `timeout`.
             TransactionError: The caller is not a synchronous saga function.
         """
-        if within.is_in_a_coroutine():
+        if within.is_async_saga():
             raise TransactionError(
                 f"this saga function is a coroutine function: await sagas.event({name!r})"
             )

@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from syncpoint.saga.definition import Definitions
+from syncpoint.saga.definition import SagaRegistry
 from syncpoint.saga.engine import SagaEngine
-from syncpoint.saga.forgetting import body_of
-from syncpoint.saga.journals import find_own
-from syncpoint.saga.model import State
-from syncpoint.saga.program import Services
-from syncpoint.saga.started import Started
+from syncpoint.saga.forgetting import read_start_record
+from syncpoint.saga.journals import resolve_saga_id
+from syncpoint.saga.model import SagaState
+from syncpoint.saga.program import ServiceResolver
+from syncpoint.saga.started import RunHandle
 
 
-class ById:
+class LookupHandle:
     """A `Handle` for a saga known only by its id. Each call looks the run up in the log."""
 
     def __init__(
         self,
         engine: Callable[[], SagaEngine],
-        definitions: Definitions,
-        services: Services,
+        definitions: SagaRegistry,
+        services: ServiceResolver,
         saga_id: str,
     ) -> None:
         self._engine = engine
@@ -37,24 +37,26 @@ class ById:
         return self._id
 
     async def result(self) -> Any:
-        return await (await self._found()).result()
+        return await (await self._resolve()).result()
 
-    async def status(self) -> State:
-        return await (await self._found()).status()
+    async def status(self) -> SagaState:
+        return await (await self._resolve()).status()
 
     async def doing(self) -> list[str]:
-        return await (await self._found()).doing()
+        return await (await self._resolve()).doing()
 
     async def progress(self) -> Any:
-        return await (await self._found()).progress()
+        return await (await self._resolve()).progress()
 
     async def cancel(self, reason: str) -> None:
-        await (await self._found()).cancel(reason)
+        await (await self._resolve()).cancel(reason)
 
-    async def _found(self) -> Started:
+    async def _resolve(self) -> RunHandle:
         """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
-        start = (await find_own(self._engine().journal, self._id, self._services.name)).start
+        start = (await resolve_saga_id(self._engine().journal, self._id, self._services.name)).start
         saga = self._definitions.functions.get(start.definition)
-        if saga is not None and self._services.why_another(body_of(start).service, saga):
+        if saga is not None and self._services.explain_foreign(
+            read_start_record(start).service, saga
+        ):
             saga = None  # another service's function with the same name
-        return Started(self._engine, self._definitions, saga, self._id, start.saga, start.run)
+        return RunHandle(self._engine, self._definitions, saga, self._id, start.saga, start.run)

@@ -17,19 +17,19 @@ import msgspec
 
 from syncpoint.coordinator.values.plain import read_model, write_model
 
-TEXT_CHARACTERS_MAX = 2000
+MAX_TEXT_CHARACTERS = 2000
 
-_PLAIN = {
+_BUILTIN_TYPES = {
     cls.__name__: cls
     for cls in (
         *(str, int, float, bool, bytes, list, dict, tuple, set, frozenset),
         *(Decimal, UUID, datetime, date, time, timedelta),
     )
 }
-_ONLY_TEXT = "text"
+_TEXT_ONLY = "text"
 
 
-class Kept(msgspec.Struct, omit_defaults=True):
+class ExceptionPayload(msgspec.Struct, omit_defaults=True):
     """The stored form of a declared exception.
 
     Attributes:
@@ -48,7 +48,7 @@ class Kept(msgspec.Struct, omit_defaults=True):
         return ", ".join(str(msgspec.json.decode(argument)) for argument in self.args)
 
 
-class OnlyText:
+class UnrecordedValue:
     """Placeholder for a value that could not be recorded. It prints like the original."""
 
     def __init__(self, text: str, subject: str) -> None:
@@ -65,18 +65,18 @@ class OnlyText:
         raise AttributeError(object.__getattribute__(self, "_why"))
 
 
-def take_apart(error: Exception) -> Kept:
+def to_payload(error: Exception) -> ExceptionPayload:
     """Convert an exception to its stored form."""
     annotations = _annotations(type(error))
     kinds: dict[str, str] = {}
 
     def recorded(name: str, value: object) -> msgspec.Raw:
-        data, kind = _recorded(value, annotations.get(name))
+        data, kind = _encode_part(value, annotations.get(name))
         if kind:
             kinds[name] = kind
         return data
 
-    return Kept(
+    return ExceptionPayload(
         type(error).__name__,
         [recorded(str(index), part) for index, part in enumerate(error.args)],
         {name: recorded(name, part) for name, part in _attributes(error).items()},
@@ -84,14 +84,14 @@ def take_apart(error: Exception) -> Kept:
     )
 
 
-def make_again(kind: type[Exception], payload: Kept) -> Exception:
+def from_payload(kind: type[Exception], payload: ExceptionPayload) -> Exception:
     """Reconstruct an exception of class `kind`. Errors from the class's own code propagate."""
     annotations = _annotations(kind)
 
     def read(name: str, subject: str, data: msgspec.Raw) -> Any:
-        if payload.kinds.get(name) == _ONLY_TEXT:
-            return OnlyText(msgspec.json.decode(data), f"{subject} of {kind.__name__}")
-        return _read(data, payload.kinds.get(name, ""), annotations.get(name))
+        if payload.kinds.get(name) == _TEXT_ONLY:
+            return UnrecordedValue(msgspec.json.decode(data), f"{subject} of {kind.__name__}")
+        return _decode_part(data, payload.kinds.get(name, ""), annotations.get(name))
 
     args = [read(str(index), f"argument {index}", part) for index, part in enumerate(payload.args)]
     error = kind.__new__(kind, *args)  # __init__ may take other arguments than `args`
@@ -101,35 +101,35 @@ def make_again(kind: type[Exception], payload: Kept) -> Exception:
     return error
 
 
-def text_of(value: object) -> str:
+def safe_str(value: object) -> str:
     """Return a truncated, encodable `str(value)`, including the members of an exception group."""
     try:
         text = str(value)
         if isinstance(value, BaseExceptionGroup):
-            text += ": " + "; ".join(f"{type(e).__name__}: {text_of(e)}" for e in value.exceptions)
+            text += ": " + "; ".join(f"{type(e).__name__}: {safe_str(e)}" for e in value.exceptions)
     except Exception as error:
         text = f"str() failed: {error!r}"
     text = text.encode("utf-8", "backslashreplace").decode()  # file names may contain surrogates
-    return text if len(text) <= TEXT_CHARACTERS_MAX else text[: TEXT_CHARACTERS_MAX - 1] + "…"
+    return text if len(text) <= MAX_TEXT_CHARACTERS else text[: MAX_TEXT_CHARACTERS - 1] + "…"
 
 
-def _recorded(value: object, annotation: Any) -> tuple[msgspec.Raw, str]:
+def _encode_part(value: object, annotation: Any) -> tuple[msgspec.Raw, str]:
     """Return a value as JSON with its `ExceptionPayload.kinds` entry; empty if none is needed."""
     try:
         data = msgspec.Raw(msgspec.json.encode(value, enc_hook=write_model))
         for kind in ("", type(value).__name__):
-            copy = _read(data, kind, annotation)
+            copy = _decode_part(data, kind, annotation)
             if type(copy) is type(value) and copy == value:
                 return data, kind
     except Exception:  # the value's own code may raise
         pass
     # A string that is not valid JSON text is still restored as a string, with escapes.
-    kind = "str" if isinstance(value, str) else _ONLY_TEXT
-    return msgspec.Raw(msgspec.json.encode(text_of(value))), kind
+    kind = "str" if isinstance(value, str) else _TEXT_ONLY
+    return msgspec.Raw(msgspec.json.encode(safe_str(value))), kind
 
 
-def _read(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
-    target_type = _PLAIN.get(kind, Any) if kind else annotation or Any
+def _decode_part(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
+    target_type = _BUILTIN_TYPES.get(kind, Any) if kind else annotation or Any
     try:
         return msgspec.json.decode(data, type=target_type, dec_hook=read_model)
     except (TypeError, ValueError):  # for example, a string that __init__ derived from the argument

@@ -5,16 +5,16 @@ from __future__ import annotations
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.saga.driver import SagaDriver
 from syncpoint.saga.engine import SagaEngine
-from syncpoint.saga.model import ChildLinked, ChildStart, Operation, Parent
-from syncpoint.saga.working import Working, current_step
+from syncpoint.saga.model import ChildLinked, ChildStart, OperationKind, ParentLink
+from syncpoint.saga.working import StepContext, current_step
 
 
 async def link_to_parent(
     coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
-) -> Parent | None:
+) -> ParentLink | None:
     """Record a saga as a child of the running step, before the saga starts.
 
     Returns:
@@ -28,13 +28,13 @@ async def link_to_parent(
     if step is None or step.coordinator is not coordinator:
         return None
     # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
-    detached = detached or step.operation is Operation.COMPENSATION
-    link = ChildLinked(step.step, saga_id, run, function, _start_of(step), detached)
+    detached = detached or step.operation is OperationKind.COMPENSATION
+    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
     driver = _find_driver(coordinator, step.run)
     if driver is not None and await driver.children.link(link):
-        return Parent(driver.children.parent.saga, step.run, step.step, detached)
+        return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
     # A background task can inherit the context of a step and outlive the whole saga.
-    if detached or (step.has_returned and (driver is None or driver.is_over)):
+    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
         return None
     raise TransactionError(
         f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
@@ -42,11 +42,11 @@ async def link_to_parent(
     )
 
 
-def _start_of(step: Working) -> ChildStart:
-    transaction = running()
+def _get_start_mode(step: StepContext) -> ChildStart:
+    transaction = active_transaction()
     if transaction is None:
         return ChildStart.DIRECT
-    is_own = transaction is step.time.transaction
+    is_own = transaction is step.timeout.transaction
     return ChildStart.WITH_STEP if is_own else ChildStart.WITH_TRANSACTION
 
 

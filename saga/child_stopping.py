@@ -13,22 +13,22 @@ import msgspec
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 from syncpoint.saga import codec, intervening
-from syncpoint.saga.clock import Clock
-from syncpoint.saga.course import Course
+from syncpoint.saga.clock import WorkerClock
+from syncpoint.saga.course import SagaJournalState
 from syncpoint.saga.family import is_child
-from syncpoint.saga.journals import find_run, read_entries, service_of
+from syncpoint.saga.journals import find_run, get_service, read_entries
 from syncpoint.saga.model import (
-    Cause,
     ChildLinked,
     ChildStart,
-    Done,
-    Entry,
+    CompensationCause,
+    CompensationSkipped,
+    JournalEntry,
     JournalEvent,
-    Parent,
-    Skipped,
-    State,
+    ParentLink,
+    SagaFinished,
+    SagaState,
     StepId,
-    Token,
+    WriterToken,
 )
 
 
@@ -40,7 +40,7 @@ class _Descendant(msgspec.Struct):
     step_succeeded: bool
     cancel: bool = True
     run: SagaRun | None = None
-    course: Course = msgspec.field(default_factory=Course)
+    state: SagaJournalState = msgspec.field(default_factory=SagaJournalState)
     is_cancel_requested: bool = False
     blocked: str = ""
 
@@ -55,14 +55,14 @@ class ChildStopper:
     def __init__(
         self,
         journal: Journal,
-        clock: Clock,
+        clock: WorkerClock,
         new_id: Callable[[], TransactionId],
         parent: SagaStart,
         link: ChildLinked,
         *,
         step_succeeded: bool,
     ) -> None:
-        self.skipped: list[Skipped] = []
+        self.skipped: list[CompensationSkipped] = []
         self._journal = journal
         self._clock = clock
         self._new_id = new_id
@@ -108,15 +108,15 @@ class ChildStopper:
         run = await find_run(self._journal, saga.link.saga) or await self._prevent_start(saga)
         if run is None or run.is_forgotten or not is_child(run, saga.parent.run, saga.link):
             return True
-        saga.run, state = run, saga.course
+        saga.run, state = run, saga.state
         while True:
-            state.take(await read_entries(self._journal, run.start.run, state.entries))
+            state.apply_entries(await read_entries(self._journal, run.start.run, state.entries))
             if state.done is not None:
                 self._take_outcome(saga, run, state.done)
                 return True
             request = self._cancellation(saga)
             if request is None:
-                saga.blocked = _why_blocked(saga.link.saga, state)
+                saga.blocked = _explain_blocked(saga.link.saga, state)
                 return False
             entry = self._encode(request, run.start.run, state.entries)
             recorded = await self._journal.append(run.start.run, state.entries, entry)
@@ -128,18 +128,18 @@ class ChildStopper:
         """Return the event that cancels the saga; None if that is unnecessary or impossible now."""
         if not saga.cancel:
             return None
-        if saga.course.parked:
-            return intervening.compensate(saga.course, self._by, self._reason).event
+        if saga.state.parked:
+            return intervening.compensate(saga.state, self._by, self._reason).event
         if saga.is_cancel_requested:
             return None
-        return intervening.cancel(saga.course, self._by, self._reason).event
+        return intervening.cancel(saga.state, self._by, self._reason).event
 
-    def _take_outcome(self, saga: _Descendant, run: SagaRun, done: Done) -> None:
+    def _take_outcome(self, saga: _Descendant, run: SagaRun, done: SagaFinished) -> None:
         for skipped in done.skipped:
             step = StepId(f"{skipped.step} of child saga {run.start.saga}")
             self.skipped.append(msgspec.structs.replace(skipped, step=step))
-        if done.state is State.COMPLETED:
-            state = saga.course
+        if done.state is SagaState.COMPLETED:
+            state = saga.state
             cancel = saga.cancel and state.pivot is None
             for links in state.children.attached.values():
                 self._unfinished += [
@@ -158,24 +158,27 @@ class ChildStopper:
         )
         if is_decided or not saga.cancel:
             return None
-        body = codec.Body(
-            b"", "", service_of(SagaRun(parent)), parent=Parent(parent.saga, parent.run, link.step)
+        body = codec.SagaStartRecord(
+            b"",
+            "",
+            get_service(SagaRun(parent)),
+            parent=ParentLink(parent.saga, parent.run, link.step),
         )
         # Not `link.run`: a late start that found its own run would conclude that it had won.
         run = self._clock.dated(RunId(self._new_id()))
         start = SagaStart(link.saga, run, link.function, codec.encode_start(body, run=run))
-        cause = Cause("Cancelled", f"{self._by}: {self._reason}")
-        entry = self._encode(Done(State.COMPENSATED, cause=cause), run, 0)
+        cause = CompensationCause("Cancelled", f"{self._by}: {self._reason}")
+        entry = self._encode(SagaFinished(SagaState.COMPENSATED, cause=cause), run, 0)
         return await self._journal.start_saga(start, entry, ended_ms=self._clock.now_ms())
 
     def _encode(self, event: JournalEvent, run: RunId, number: int) -> bytes:
-        entry = Entry(Token(secrets.token_hex(8)), self._clock.now_ms(), (event,))
-        return codec.encode(entry, run=run, number=number)
+        entry = JournalEntry(WriterToken(secrets.token_hex(8)), self._clock.now_ms(), (event,))
+        return codec.encode_entry(entry, run=run, number=number)
 
 
-def _why_blocked(saga: str, state: Course) -> str:
+def _explain_blocked(saga: str, state: SagaJournalState) -> str:
     if state.parked:
         return f"child saga {saga} is parked and cannot be cancelled"
-    if state.state is State.FAILED_TO_COMPENSATE:
+    if state.state is SagaState.FAILED_TO_COMPENSATE:
         return f"child saga {saga} failed to compensate"
     return ""

@@ -12,14 +12,14 @@ from syncpoint.coordinator.model import SagaStart
 from syncpoint.saga.child_rules import may_start
 from syncpoint.saga.child_stopping import ChildStopper
 from syncpoint.saga.children import ChildKey
-from syncpoint.saga.events import ChildNoted
+from syncpoint.saga.events import ChildReported
 from syncpoint.saga.model import ChildBlocked, ChildEnded, ChildLinked
 
 if TYPE_CHECKING:
-    from syncpoint.saga.driver import SagaDriver, SagaSurroundings
+    from syncpoint.saga.driver import DriverHost, SagaDriver
 
-POLL_INTERVAL_MIN = 0.02
-POLL_INTERVAL_MAX = 1.0
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 1.0
 
 
 class ChildSupervisor:
@@ -36,7 +36,7 @@ class ChildSupervisor:
     def __init__(
         self,
         driver: SagaDriver,
-        engine: SagaSurroundings,
+        engine: DriverHost,
         parent: SagaStart,
         retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]],
         on_error: Callable[[BaseException], None],
@@ -68,7 +68,7 @@ class ChildSupervisor:
         self._linking[recorded] = link
         seconds = self._engine.engine.settings.timeout
         try:
-            self._driver.post(ChildNoted(link))
+            self._driver.post(ChildReported(link))
             async with asyncio.timeout(seconds):
                 return await recorded
         except TimeoutError:
@@ -86,7 +86,7 @@ class ChildSupervisor:
 
     def update(self) -> None:
         """Act on the parent's state; call this after it has changed or the driver has ended."""
-        state, is_stopped = self._driver.core.course, self._driver.is_over
+        state, is_stopped = self._driver.machine.journal_state, self._driver.is_stopped
         for recorded, link in self._linking.items():
             is_allowed = not is_stopped and may_start(state, link)
             is_written = (link.step, link.saga) in state.children.written
@@ -103,12 +103,12 @@ class ChildSupervisor:
             self._on_error(error)
 
     async def _wait_until_stopped(self, link: ChildLinked) -> None:
-        engine, state = self._engine, self._driver.core.course
+        engine, state = self._engine, self._driver.machine.journal_state
         succeeded = state.steps[link.step].result is not None
         stopper = ChildStopper(
             engine.journal,
             engine.clock,
-            engine.engine.draw,
+            engine.engine.generate_id,
             self.parent,
             link,
             step_succeeded=succeeded,
@@ -118,19 +118,21 @@ class ChildSupervisor:
             await stopper.advance()
             for run in stopper.runs:  # a child in this process need not wait for the next sweep
                 if (driver := engine.drivers.get(run)) is not None:
-                    await driver.look()
+                    await driver.poll_journal()
 
-        interval = POLL_INTERVAL_MIN
+        interval = MIN_POLL_INTERVAL
         while True:
             await self._retry("the log", advance)
             if stopper.is_finished:
                 ended = ChildEnded(link.step, link.saga, tuple(stopper.skipped))
-                self._driver.post(ChildNoted(ended))
+                self._driver.post(ChildReported(ended))
                 return
             if stopper.blocked != state.children.blocked.get((link.step, link.saga), ""):
-                self._driver.post(ChildNoted(ChildBlocked(link.step, link.saga, stopper.blocked)))
+                self._driver.post(
+                    ChildReported(ChildBlocked(link.step, link.saga, stopper.blocked))
+                )
             if runs := stopper.runs:
-                await engine.until_told(runs[0], interval)
+                await engine.wait_for_outcome(runs[0], interval)
             else:
                 await asyncio.sleep(interval)
-            interval = min(interval * 2, POLL_INTERVAL_MAX)
+            interval = min(interval * 2, MAX_POLL_INTERVAL)

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from syncpoint.saga.model import ChildBlocked, ChildEnded, ChildLinked, ChildRecord, Skipped, StepId
+from syncpoint.saga.model import (
+    ChildBlocked,
+    ChildEnded,
+    ChildLinked,
+    ChildRecord,
+    CompensationSkipped,
+    StepId,
+)
 
 ChildKey = tuple[StepId, str]
 """Identifies a child within its parent: the step that started it, and its saga id."""
 
 
-class Children:
+class ChildSagaState:
     """The fold of a journal's child records; part of `SagaJournalState`.
 
     Attributes:
@@ -28,7 +35,7 @@ class Children:
         self.written: set[ChildKey] = set()
         self.attached: dict[StepId, dict[str, ChildLinked]] = {}
         self.blocked: dict[ChildKey, str] = {}
-        self.skipped: list[Skipped] = []
+        self.skipped: list[CompensationSkipped] = []
 
     def apply(self, record: ChildRecord, *, is_written: bool) -> None:
         """Fold one record. Reports about a child that is no longer attached are ignored."""
@@ -67,7 +74,7 @@ class Children:
         return bool(released)
 
 
-class StopSchedule:
+class ChildStopSchedule:
     """Delays the cancellation of a child until its cause is durable in the parent's journal.
 
     Otherwise a process that takes over could continue a parent whose child is already cancelled.
@@ -91,6 +98,6 @@ class StopSchedule:
         self._requested.update(due)
         return [self._waiting.pop(key)[1] for key in due]
 
-    def forget_positions(self) -> None:
+    def discard_waiting(self) -> None:
         """Drop what is not yet due, because unwritten events were withdrawn."""
         self._waiting.clear()

@@ -12,11 +12,11 @@ from importlib import import_module
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
 
-_VERBS = "request get post put patch delete head options"
-_NAMES = {
-    "requests": f"{_VERBS} session Session",
-    "httpx": f"{_VERBS} stream Client AsyncClient",
-    "httpx2": f"{_VERBS} stream Client AsyncClient",
+_HTTP_METHODS = "request get post put patch delete head options"
+_CLIENT_NAMES = {
+    "requests": f"{_HTTP_METHODS} session Session",
+    "httpx": f"{_HTTP_METHODS} stream Client AsyncClient",
+    "httpx2": f"{_HTTP_METHODS} stream Client AsyncClient",
     "aiohttp": "request ClientSession",
     "urllib.request": "urlopen urlretrieve OpenerDirector",
     "urllib3": "request PoolManager HTTPConnectionPool connection_from_url",
@@ -63,39 +63,39 @@ _NAMES = {
     "os": "system popen posix_spawn fork",
 }
 
-_FUNCTIONS = (FunctionType, BuiltinFunctionType, MethodType)
+_FUNCTION_TYPES = (FunctionType, BuiltinFunctionType, MethodType)
 
 
-def load(module: str) -> None:
+def import_if_known(module: str) -> None:
     """Import a listed module that a saga function would import only when it runs."""
-    if module in _NAMES:
+    if module in _CLIENT_NAMES:
         with suppress(ImportError):
             import_module(module)
 
 
-class Clients:
+class LoadedClients:
     """The listed functions and classes of the libraries that have been imported so far."""
 
     def __init__(self) -> None:
-        loaded = list(_loaded())
+        loaded = list(_loaded_clients())
         self._classes = tuple(client for client in loaded if isinstance(client, type))
-        functions = [client for client in loaded if type(client) in _FUNCTIONS]
+        functions = [client for client in loaded if type(client) in _FUNCTION_TYPES]
         # Instrumentation may have wrapped a function after the application imported it by name.
         self._functions = {
             *functions,
             *(getattr(client, "__wrapped__", client) for client in functions),
         }
 
-    def has(self, value: object) -> bool:
+    def contains(self, value: object) -> bool:
         """Return whether `value` is a listed function or class, a subclass, or an instance."""
         kind = type(value)  # never access the object itself, which could run arbitrary code
-        if kind in _FUNCTIONS:
+        if kind in _FUNCTION_TYPES:
             return value in self._functions
         return issubclass(value if issubclass(kind, type) else kind, self._classes)  # type: ignore
 
 
-def _loaded() -> Iterator[Any]:
-    for module, names in _NAMES.items():
+def _loaded_clients() -> Iterator[Any]:
+    for module, names in _CLIENT_NAMES.items():
         imported = sys.modules.get(module)
         for name in names.split() if imported is not None else ():
             with suppress(AttributeError):

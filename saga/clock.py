@@ -13,13 +13,13 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_floor, id_time_
 _TIME_CHARACTERS = 13
 
 
-class Alarm(Protocol):
+class CancellableTimer(Protocol):
     """A scheduled callback that can be cancelled."""
 
     def cancel(self) -> None: ...
 
 
-class Clock:
+class WorkerClock:
     """The system clock. All methods are called on the coordinator's event loop."""
 
     source: Callable[[], int] | None = None
@@ -36,7 +36,7 @@ class Clock:
             return run
         return RunId(id_floor(present_ms)[:_TIME_CHARACTERS] + run[_TIME_CHARACTERS:])
 
-    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> Alarm:
+    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> CancellableTimer:
         """Call `ring` at `due_ms`, in milliseconds since the epoch."""
         seconds = max(due_ms - self.now_ms(), 0) / 1000
         return asyncio.get_running_loop().call_later(seconds, ring)

@@ -19,11 +19,19 @@ from typing import Any, TypeVar, get_args
 import msgspec
 
 from syncpoint.coordinator.errors import PayloadCodecError
-from syncpoint.coordinator.log.journal import ENTRY_BYTES_MAX
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.values.stored import EXACT
-from syncpoint.saga.model import ContextValue, Entry, Fact, JournalEvent, Parent, Remark, Token
-from syncpoint.saga.service import Service
+from syncpoint.saga.model import (
+    ContextValue,
+    JournalEntry,
+    JournalEvent,
+    OptionalEvent,
+    ParentLink,
+    RequiredEvent,
+    WriterToken,
+)
+from syncpoint.saga.service import ServiceIdentity
 
 FORMAT_VERSION = 1
 EXTENDED_START_VERSION = 2
@@ -35,7 +43,7 @@ _T = TypeVar("_T")
 _CHECKSUM_BYTES = 4
 
 
-class Body(msgspec.Struct, array_like=True, frozen=True):
+class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     """The body of a saga's start record.
 
     Attributes:
@@ -48,33 +56,33 @@ class Body(msgspec.Struct, array_like=True, frozen=True):
 
     arguments: bytes
     digest: str
-    service: Service | None = None
+    service: ServiceIdentity | None = None
     state: str = ""
     context: dict[str, ContextValue] = {}
-    parent: Parent | None = None
+    parent: ParentLink | None = None
     """The step that started this saga, if it is a child."""
 
 
-class _Entry(msgspec.Struct, array_like=True, frozen=True):
+class _StoredEntry(msgspec.Struct, array_like=True, frozen=True):
     token: bytes
     clock_ms: int
-    facts: tuple[Fact, ...]
+    required: tuple[RequiredEvent, ...]
 
 
-class _EntryWithRemarks(_Entry, array_like=True, frozen=True):
+class _StoredEntryWithOptionalEvents(_StoredEntry, array_like=True, frozen=True):
     actions: Any = ()
     """Used only in the journals of long running actions (LRAs)."""
-    remarks: tuple[tuple[int, msgspec.Raw], ...] = ()
+    optional: tuple[tuple[int, msgspec.Raw], ...] = ()
 
 
-_REMARKS = get_args(Remark)
+_OPTIONAL_EVENTS = get_args(OptionalEvent)
 _encoder = msgspec.msgpack.Encoder()
-_remarks = msgspec.msgpack.Decoder(Remark)
-_entries = msgspec.msgpack.Decoder(_EntryWithRemarks)
-_bodies = msgspec.msgpack.Decoder(Body)
+_optional_event_decoder = msgspec.msgpack.Decoder(OptionalEvent)
+_entry_decoder = msgspec.msgpack.Decoder(_StoredEntryWithOptionalEvents)
+_start_decoder = msgspec.msgpack.Decoder(SagaStartRecord)
 
 
-def encode(entry: Entry, *, run: str, number: int) -> bytes:
+def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
     """Encode entry `number` of a run. Raises `ValueError` if it exceeds the size limit."""
     location = f"entry {number} of saga run {run}"
     token, events = bytes.fromhex(entry.token), entry.events
@@ -82,14 +90,16 @@ def encode(entry: Entry, *, run: str, number: int) -> bytes:
     optional = tuple(
         (position, msgspec.Raw(_encoder.encode(event)))
         for position, event in enumerate(events)
-        if isinstance(event, _REMARKS)
+        if isinstance(event, _OPTIONAL_EVENTS)
     )
     version = EXACT_VALUES_VERSION if _holds_exact_value(events) else FORMAT_VERSION
     if not optional:
-        return frame(_Entry(token, entry.clock_ms, required), location, version)
-    required = tuple(event for event in events if not isinstance(event, _REMARKS))
+        return frame(_StoredEntry(token, entry.clock_ms, required), location, version)
+    required = tuple(event for event in events if not isinstance(event, _OPTIONAL_EVENTS))
     return frame(
-        _EntryWithRemarks(token, entry.clock_ms, required, (), optional), location, version
+        _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional),
+        location,
+        version,
     )
 
 
@@ -102,37 +112,39 @@ def _holds_exact_value(parts: tuple[object, ...]) -> bool:
     )
 
 
-def decode(data: bytes, *, run: str, number: int) -> Entry:
+def decode_entry(data: bytes, *, run: str, number: int) -> JournalEntry:
     """Decode entry `number` of a run. Raises `ValueError` if it is damaged or too new."""
-    stored = unframe(data, _entries, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION)
-    events = _in_order(stored.facts, stored.remarks) if stored.remarks else stored.facts
-    return Entry(Token(stored.token.hex()), stored.clock_ms, events)
+    stored = unframe(
+        data, _entry_decoder, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION
+    )
+    events = _merge_events(stored.required, stored.optional) if stored.optional else stored.required
+    return JournalEntry(WriterToken(stored.token.hex()), stored.clock_ms, events)
 
 
-def _in_order(
-    required: Sequence[Fact], optional: Sequence[tuple[int, msgspec.Raw]]
+def _merge_events(
+    required: Sequence[RequiredEvent], optional: Sequence[tuple[int, msgspec.Raw]]
 ) -> tuple[JournalEvent, ...]:
     """Merge required and optional events in order, skipping unknown optional ones."""
     events: list[JournalEvent] = list(required)
     skipped = 0
     for position, raw_event in optional:
         try:
-            events.insert(position - skipped, _remarks.decode(raw_event))
+            events.insert(position - skipped, _optional_event_decoder.decode(raw_event))
         except msgspec.ValidationError:
             skipped += 1
     return tuple(events)
 
 
-def encode_start(body: Body, *, run: str) -> bytes:
+def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
     """Encode the body of a run's start record. Raises `ValueError` if it is too large."""
     is_extended = body.context or body.arguments.startswith(EXACT)
     version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
     return frame(body, f"the start of saga run {run}", version)
 
 
-def decode_start(data: bytes, *, run: str) -> Body:
+def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
     """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
-    return unframe(data, _bodies, f"the start of saga run {run}", EXTENDED_START_VERSION)
+    return unframe(data, _start_decoder, f"the start of saga run {run}", EXTENDED_START_VERSION)
 
 
 def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -> bytes:
@@ -143,10 +155,10 @@ def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -
     """
     body = _encoder.encode(value)
     data = bytes([version]) + _checksum(body, location) + body
-    if len(data) > ENTRY_BYTES_MAX:
+    if len(data) > MAX_ENTRY_BYTES:
         raise ValueError(
             f"{location} has {len(data)} bytes, more than the log's limit of "
-            f"{ENTRY_BYTES_MAX}: pass "
+            f"{MAX_ENTRY_BYTES}: pass "
             "and return ids instead of the data"
         )
     return data

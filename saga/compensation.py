@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Union, get_args, get_origin
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.saga.signature import Function, RecordedFunction
+from syncpoint.saga.signature import RecordedFunction, UserFunction
 
 
 class Unknown:
@@ -21,7 +21,7 @@ class Unknown:
         return "Unknown()"
 
 
-class Compensation(Function):
+class CompensationFunction(UserFunction):
     """A compensation whose signature is checked against its step.
 
     If `receives_unknown` is set, its first parameter must also accept `Unknown`.
@@ -29,61 +29,63 @@ class Compensation(Function):
 
     KIND = "compensation"
 
-    def __init__(self, function: Any, step: RecordedFunction, *, gets_unknown: bool) -> None:
+    def __init__(self, function: Any, step: RecordedFunction, *, receives_unknown: bool) -> None:
         """Raise `ConfigurationError`, showing the expected signature, if the function does not
         match.
         """
         super().__init__(function)
         self._step = step
-        self._gets_unknown = gets_unknown
+        self._receives_unknown = receives_unknown
         parameters = list(self.signature.parameters.values())
         actual = [(parameter.name, parameter.kind) for parameter in parameters[1:]]
         expected = [
             (parameter.name, parameter.kind) for parameter in step.signature.parameters.values()
         ]
         if not parameters or actual != expected:
-            raise self._refusal("it gets the step's result first, and then its arguments")
+            raise self._mismatch_error("it gets the step's result first, and then its arguments")
         try:
-            self._check(self.hints, step.hints)
+            self._check_types(self.hints, step.hints)
         except NameError:
             return
 
     def check(self) -> None:
         """Raise `ConfigurationError` for a type mismatch, now that all names are defined."""
-        self._check(self.hints_now(), self._step.hints_now())
+        self._check_types(self.resolve_hints(), self._step.resolve_hints())
 
-    def _check(self, hints: Mapping[str, Any], step_hints: Mapping[str, Any]) -> None:
+    def _check_types(self, hints: Mapping[str, Any], step_hints: Mapping[str, Any]) -> None:
         first, *others = self.signature.parameters
-        accepted = _members(hints[first])
+        accepted = _union_members(hints[first])
         if accepted & {Any, object}:
-            accepted |= _members(step_hints["return"]) | {Unknown}
-        if not _members(step_hints["return"]) <= accepted:
-            raise self._refusal(f"parameter {first!r} gets what {self._step.shown} returns")
-        if self._gets_unknown and Unknown not in accepted:
-            raise self._refusal(
+            accepted |= _union_members(step_hints["return"]) | {Unknown}
+        if not _union_members(step_hints["return"]) <= accepted:
+            raise self._mismatch_error(
+                f"parameter {first!r} gets what {self._step.display_name} returns"
+            )
+        if self._receives_unknown and Unknown not in accepted:
+            raise self._mismatch_error(
                 f"parameter {first!r} gets Unknown if it is not known whether the step happened"
             )
         for name in others:
             if hints[name] != step_hints[name] and hints[name] not in (Any, object):
-                raise self._refusal(f"parameter {name!r} has another type than the step's")
+                raise self._mismatch_error(f"parameter {name!r} has another type than the step's")
 
-    def _refusal(self, reason: str) -> ConfigurationError:
-        result = _written(self._step.signature.return_annotation)
-        if self._gets_unknown:
+    def _mismatch_error(self, reason: str) -> ConfigurationError:
+        result = _format_annotation(self._step.signature.return_annotation)
+        if self._receives_unknown:
             result += " | Unknown"
         others = [str(parameter) for parameter in self._step.signature.parameters.values()]
         return ConfigurationError(
-            f"{self.shown} cannot compensate {self._step.shown}: {reason}. Write "
+            f"{self.display_name} cannot compensate {self._step.display_name}: {reason}. Write "
             f"{self.name.rpartition('.')[2]}({', '.join([f'result: {result}', *others])})"
         )
 
 
-def _members(kind: Any) -> set[Any]:
+def _union_members(kind: Any) -> set[Any]:
     """Return the members of a union, or the type itself."""
     if get_origin(kind) in (Union, types.UnionType):
         return set(get_args(kind))
     return {kind}
 
 
-def _written(annotation: Any) -> str:
+def _format_annotation(annotation: Any) -> str:
     return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)

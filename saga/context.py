@@ -17,8 +17,8 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime.logs import log_event
 from syncpoint.coordinator.values.stored import secrets_and_extras
-from syncpoint.saga.model import ContextValue, Started, StepId
-from syncpoint.saga.values import VALUE_BYTES_MAX, Value, digest
+from syncpoint.saga.model import ContextValue, StepId, StepStarted
+from syncpoint.saga.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
 
 logger = logging.getLogger("syncpoint.sagas")
 
@@ -54,7 +54,7 @@ FRAMEWORK_NAMES = frozenset(
 )
 """Variables that libraries set for their own use. They are neither passed on nor reported."""
 
-WARNINGS_MAX = 1000
+MAX_WARNINGS = 1000
 """Bounds the memory and the log output of a program that generates variable names."""
 
 _DECLARE = (
@@ -83,7 +83,7 @@ RecordedContext = Mapping[str, ContextValue]
 
 class _Declaration(msgspec.Struct, frozen=True):
     variable: ContextVar[Any]
-    codec: Value
+    codec: RecordedValueCodec
     compare: bool
 
     def encode(self, context: Context) -> bytes | None:
@@ -128,7 +128,7 @@ class ContextVariables:
                 f"two context variables are named {name!r}, and the journal identifies them by "
                 "name: rename one"
             )
-        codec = Value(kind, f"context variable {name!r}")
+        codec = RecordedValueCodec(kind, f"context variable {name!r}")
         self.declared[name] = _Declaration(variable, codec, compare)
         self._variables.add(variable)
 
@@ -193,7 +193,7 @@ class ContextVariables:
     def warn(self, message: str, saga: str, variable: str) -> None:
         """Log `message` once for this saga function and variable."""
         key = message, saga, variable
-        if key in self._warned or variable in self._ignored or len(self._warned) >= WARNINGS_MAX:
+        if key in self._warned or variable in self._ignored or len(self._warned) >= MAX_WARNINGS:
             return
         self._warned.add(key)
         fields = {"saga": saga, "variable": variable}
@@ -222,7 +222,7 @@ class SagaContext:
         context.run(self._variables.restore, self._initial)
         return context
 
-    def check(self, steps: Iterable[Started] = ()) -> None:
+    def check(self, steps: Iterable[StepStarted] = ()) -> None:
         """Raise `TransactionError` unless the start's and the steps' values can be restored."""
         context = self.create()
         for started in steps:
@@ -261,7 +261,7 @@ class SagaContext:
             self._variables.warn(_SET_BY_FUNCTION, self._saga, name)
         return msgspec.msgpack.encode(_StepChanges(values, names))
 
-    def enter_step(self, started: Started) -> None:
+    def enter_step(self, started: StepStarted) -> None:
         """Set the variables for a step or its compensation in the current, empty context.
 
         Raises:
@@ -300,9 +300,9 @@ def without_values(recorded: RecordedContext) -> dict[str, ContextValue]:
 
 
 def _check_size(size: int, subject: str) -> None:
-    if size > VALUE_BYTES_MAX:
+    if size > MAX_VALUE_BYTES:
         raise TransactionError(
-            f"{subject} have {size} bytes, and a saga records at most {VALUE_BYTES_MAX}: keep an "
+            f"{subject} have {size} bytes, and a saga records at most {MAX_VALUE_BYTES}: keep an "
             "id in the variable and read the rest by it"
         )
 

@@ -11,9 +11,9 @@ from syncpoint.saga import within
 from syncpoint.saga.compensation import Unknown
 from syncpoint.saga.function import SagaFunction, SagaRunner
 from syncpoint.saga.handles import BlockingHandle, Handle
-from syncpoint.saga.objects import Objects
+from syncpoint.saga.objects import InstanceRegistry
 from syncpoint.saga.options import StepOptions
-from syncpoint.saga.signature import Function, RecordedFunction
+from syncpoint.saga.signature import RecordedFunction, UserFunction
 from syncpoint.saga.step import StepFunction
 
 P = ParamSpec("P")
@@ -25,7 +25,7 @@ F = TypeVar("F", bound=RecordedFunction)
 # an explicit `Any` as ambiguous and loses the result type.
 
 
-class Said(TypedDict, total=False):
+class StepKeywords(TypedDict, total=False):
     """The keyword options that every step accepts; see `SagaRegistry.step`."""
 
     errors: tuple[type[Exception], ...]
@@ -39,7 +39,7 @@ class Said(TypedDict, total=False):
     name: str
 
 
-class DecoratesPlain(Protocol):
+class PlainStepDecorator(Protocol):
     """Type of `@sagas.step(...)` for a plain step, whose compensation may receive `Unknown`."""
 
     @overload
@@ -51,7 +51,7 @@ class DecoratesPlain(Protocol):
     def __call__(self, function: Callable[P, T], /) -> StepFunction[P, T, T | Unknown]: ...
 
 
-class DecoratesKnown(Protocol):
+class ExactlyOnceStepDecorator(Protocol):
     """Type of `@sagas.step` with `transactional=True` or `barrier=`: the result is always known."""
 
     @overload
@@ -63,7 +63,7 @@ class DecoratesKnown(Protocol):
     def __call__(self, function: Callable[P, T], /) -> StepFunction[P, T, T]: ...
 
 
-class DecoratesSaga(Protocol):
+class SagaDecorator(Protocol):
     """Type of `@sagas.saga(...)`."""
 
     @overload
@@ -75,7 +75,7 @@ class DecoratesSaga(Protocol):
     def __call__(self, function: Callable[P, T], /) -> SagaFunction[P, T, BlockingHandle[T]]: ...
 
 
-class Definitions:
+class SagaRegistry:
     """The steps and saga functions of a service, by name. `runner` runs the sagas."""
 
     now = staticmethod(within.now)
@@ -89,8 +89,8 @@ class Definitions:
         self.steps: dict[str, StepFunction[..., Any, Any]] = {}
         self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
         """The saga functions."""
-        self._objects = Objects()
-        self._home = runner
+        self._instances = InstanceRegistry()
+        self._runner = runner
         self._defaults = defaults or StepOptions()
 
     @overload
@@ -131,7 +131,7 @@ class Definitions:
         Args:
             each: The object. It is used for the methods of its class and of its base classes.
         """
-        self._objects.register(each)
+        self._instances.register(each)
 
     def check(self) -> None:
         """Validate all steps and saga functions.
@@ -143,7 +143,7 @@ class Definitions:
         for step in self.steps.values():
             step.check()
         for function in self.functions.values():
-            function.hints_now()
+            function.resolve_hints()
 
     @overload
     def step(
@@ -155,16 +155,23 @@ class Definitions:
 
     @overload
     def step(
-        self, function: None = None, /, *, transactional: Literal[True], **options: Unpack[Said]
-    ) -> DecoratesKnown: ...
+        self,
+        function: None = None,
+        /,
+        *,
+        transactional: Literal[True],
+        **options: Unpack[StepKeywords],
+    ) -> ExactlyOnceStepDecorator: ...
 
     @overload
     def step(
-        self, function: None = None, /, *, barrier: Participant, **options: Unpack[Said]
-    ) -> DecoratesKnown: ...
+        self, function: None = None, /, *, barrier: Participant, **options: Unpack[StepKeywords]
+    ) -> ExactlyOnceStepDecorator: ...
 
     @overload
-    def step(self, function: None = None, /, **options: Unpack[Said]) -> DecoratesPlain: ...
+    def step(
+        self, function: None = None, /, **options: Unpack[StepKeywords]
+    ) -> PlainStepDecorator: ...
 
     def step(self, function: Any = None, /, *, name: str | None = None, **options: Any) -> Any:
         """Register a function as a saga step.
@@ -201,9 +208,9 @@ class Definitions:
         """
 
         def decorate(target: Any) -> StepFunction[..., Any, Any]:
-            step_options = StepOptions(**options).or_else(self._defaults, options)
+            step_options = StepOptions(**options).with_defaults(self._defaults, options)
             definition: StepFunction[..., Any, Any] = StepFunction(
-                target, step_options, self._objects, name
+                target, step_options, self._instances, name
             )
             return self._add(self.steps, definition)
 
@@ -220,7 +227,7 @@ class Definitions:
     @overload
     def saga(
         self, function: None = None, /, *, name: str | None = None, timeout: float | None = None
-    ) -> DecoratesSaga: ...
+    ) -> SagaDecorator: ...
 
     def saga(
         self, function: Any = None, /, *, name: str | None = None, timeout: float | None = None
@@ -247,7 +254,7 @@ class Definitions:
 
         def decorate(target: Any) -> SagaFunction[..., Any, Any]:
             definition: SagaFunction[..., Any, Any] = SagaFunction(
-                target, self._objects, self._home, name, timeout
+                target, self._instances, self._runner, name, timeout
             )
             return self._add(self.functions, definition)
 
@@ -258,10 +265,13 @@ class Definitions:
         if other is not None:
             # A nested function is redefined whenever its enclosing function runs, perhaps in every
             # test. The last definition wins, and calling an earlier one raises an error.
-            if other.place != definition.place and "<locals>" not in definition.place:
+            if (
+                other.qualified_name != definition.qualified_name
+                and "<locals>" not in definition.qualified_name
+            ):
                 raise ConfigurationError(
-                    f"two functions are named {definition.name}, in {other.place} and "
-                    f"{definition.place}: the "
+                    f"two functions are named {definition.name}, in {other.qualified_name} and "
+                    f"{definition.qualified_name}: the "
                     "journal would take one for the other; give one of them another name=..."
                 )
             other.replaced_by = definition
@@ -269,20 +279,20 @@ class Definitions:
         return definition
 
 
-def refuse_sagas_of_one_name(companions: Iterable[object]) -> None:
+def check_unique_saga_names(companions: Iterable[object]) -> None:
     """Raise `ConfigurationError` if two `Sagas` of one coordinator define the same saga name.
 
     After a crash both would take the saga over, each with its own function.
     """
-    by_name: dict[str, Function] = {}
+    by_name: dict[str, UserFunction] = {}
     for companion in companions:
         for name, definition in (
-            companion.functions.items() if isinstance(companion, Definitions) else ()
+            companion.functions.items() if isinstance(companion, SagaRegistry) else ()
         ):
             if name in by_name:
                 raise ConfigurationError(
                     f"two Sagas objects of one coordinator have a saga {name}, in "
-                    f"{by_name[name].place} and {definition.place}: make one "
+                    f"{by_name[name].qualified_name} and {definition.qualified_name}: make one "
                     "`Sagas(coordinator)` and "
                     "import it everywhere, or give one of the two another name=..."
                 )

@@ -11,36 +11,36 @@ from __future__ import annotations
 import msgspec
 
 from syncpoint.saga.model import (
-    Cause,
+    CompensationCause,
     DeclaredError,
-    GivenUp,
-    Kind,
-    Progress,
-    Result,
-    SentId,
-    SetAside,
+    EventRejected,
+    EventValidated,
+    ProgressReported,
+    SentEventId,
+    StepAbandoned,
     StepFailure,
     StepId,
-    Validated,
+    StepPolicy,
+    StepResult,
 )
 
 # Commands.
 
 
-class StepAsked(msgspec.Struct, frozen=True, gc=False):
+class StepCommand(msgspec.Struct, frozen=True, gc=False):
     """Run a step. The response is a `StepOutcome` or `StepRejected`."""
 
     step: StepId
     name: str
     arguments: bytes
-    kind: Kind
-    forgotten: str = ""
+    kind: StepPolicy
+    missing_await: str = ""
     """Describes an earlier call without `await`, if any. The step may not start in that case."""
     context: bytes = b""
     """The value for `StepStarted.context`. It is not compared at replay."""
 
 
-class SleepAsked(msgspec.Struct, frozen=True, gc=False):
+class TimerCommand(msgspec.Struct, frozen=True, gc=False):
     """Respond with `TimerElapsed` `seconds` after the start time of this activation."""
 
     sleep: StepId
@@ -48,15 +48,15 @@ class SleepAsked(msgspec.Struct, frozen=True, gc=False):
     kind: str = "sleep"
 
 
-class EventAsked(msgspec.Struct, frozen=True, gc=False):
+class EventCommand(msgspec.Struct, frozen=True, gc=False):
     """Wait for the named event, whose value has this schema. The response is `EventDelivered`."""
 
     event: StepId
     name: str
-    shape: bytes = b""
+    schema: bytes = b""
 
 
-class VersionAsked(msgspec.Struct, frozen=True, gc=False):
+class VersionCommand(msgspec.Struct, frozen=True, gc=False):
     """Choose a code version. `VersionResponse` is delivered before any other response."""
 
     key: StepId
@@ -64,7 +64,7 @@ class VersionAsked(msgspec.Struct, frozen=True, gc=False):
     newest: int
 
 
-class Abandoned(msgspec.Struct, frozen=True, gc=False):
+class AbandonCommand(msgspec.Struct, frozen=True, gc=False):
     """No task waits for this step, timer or event any longer.
 
     A step responds with `StepAbandoned` once it is undone. A pivot or retriable step defers the
@@ -74,25 +74,27 @@ class Abandoned(msgspec.Struct, frozen=True, gc=False):
     key: StepId
 
 
-class Told(msgspec.Struct, frozen=True, gc=False):
+class RecordCommand(msgspec.Struct, frozen=True, gc=False):
     """Record an optional event in the journal. There is no response."""
 
-    remark: Progress | SetAside | Validated
+    event: ProgressReported | EventRejected | EventValidated
 
 
-Asked = StepAsked | SleepAsked | EventAsked | VersionAsked | Abandoned | Told
+SagaCommand = (
+    StepCommand | TimerCommand | EventCommand | VersionCommand | AbandonCommand | RecordCommand
+)
 
 
 # Responses, in addition to `StepOutcome`.
 
 
-class Woken(msgspec.Struct, frozen=True, gc=False):
+class TimerElapsed(msgspec.Struct, frozen=True, gc=False):
     """A timer has fired. If `is_early`, the function's clock does not advance to its due time."""
 
     is_early: bool = False
 
 
-class Arrived(msgspec.Struct, frozen=True, gc=False):
+class EventDelivered(msgspec.Struct, frozen=True, gc=False):
     """An event with its recorded value.
 
     Attributes:
@@ -100,34 +102,43 @@ class Arrived(msgspec.Struct, frozen=True, gc=False):
         outcome: The result of validating the value, if an earlier run did that.
     """
 
-    sent: SentId
+    sent: SentEventId
     value: bytes
-    awaited_shape: bytes = b""
-    outcome: Validated | SetAside | None = None
+    awaited_schema: bytes = b""
+    outcome: EventValidated | EventRejected | None = None
 
 
-class VersionIs(msgspec.Struct, frozen=True, gc=False):
+class VersionResponse(msgspec.Struct, frozen=True, gc=False):
     number: int
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False):
+class StepRejected(msgspec.Struct, frozen=True, gc=False):
     """The step may not start here; the function gets a `ConfigurationError` with this text."""
 
     reason: str
 
 
-Answer = Result | DeclaredError | StepFailure | GivenUp | Woken | Arrived | VersionIs | Refused
+CommandResponse = (
+    StepResult
+    | DeclaredError
+    | StepFailure
+    | StepAbandoned
+    | TimerElapsed
+    | EventDelivered
+    | VersionResponse
+    | StepRejected
+)
 
 
 # Outcomes of the saga function.
 
 
-class Returned(msgspec.Struct, frozen=True, gc=False):
+class FunctionReturned(msgspec.Struct, frozen=True, gc=False):
     value: bytes
 
 
-class Raised(msgspec.Struct, frozen=True, gc=False):
-    cause: Cause
+class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
+    cause: CompensationCause
 
 
-Outcome = Returned | Raised
+FunctionOutcome = FunctionReturned | FunctionRaised

@@ -18,7 +18,7 @@ from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Protocol, TypeVar, cast
 
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     LogFull,
     LogUnavailable,
@@ -29,76 +29,81 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at, retry_level
-from syncpoint.coordinator.runtime.retry import Patience, keep_trying
-from syncpoint.coordinator.runtime.shortage import RunsShort, is_short
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+    retry_level,
+)
+from syncpoint.coordinator.runtime.retry import RetryMode, retry_with_backoff
+from syncpoint.coordinator.runtime.shortage import ResourceExhausted, is_resource_exhaustion
 from syncpoint.saga import codec
-from syncpoint.saga.calling import Calls, CannotCall, logger, say_failed
+from syncpoint.saga.calling import StepExecutor, StepUnavailable, log_step_failure, logger
 from syncpoint.saga.child_supervisor import ChildSupervisor
-from syncpoint.saga.clock import Alarm, Clock
+from syncpoint.saga.clock import CancellableTimer, WorkerClock
 from syncpoint.saga.context import SagaContext
 from syncpoint.saga.events import (
-    Action,
-    Append,
-    Begin,
-    Call,
-    Close,
-    Closed,
-    Due,
-    EntryStands,
-    Event,
-    Gone,
-    Leave,
-    NotNow,
-    Opened,
-    Reply,
-    Sleep,
-    StepAnswered,
-    Stop,
+    ActivationCompleted,
+    ActivationFailed,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CancelOperation,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    JournalPurged,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaAction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    StepFenced,
     StopChild,
-    Tell,
-    Turned,
-    Unfit,
+    TimerDue,
 )
 from syncpoint.saga.format_marker import MarkerWriter
 from syncpoint.saga.function import SagaFunction
 from syncpoint.saga.journals import read_entries
-from syncpoint.saga.model import Done, Entry, GivenUp, StepId, Token
-from syncpoint.saga.protocol import Saga
-from syncpoint.saga.raised import failure_of
-from syncpoint.saga.running import RunningFunction
-from syncpoint.saga.threads import Threads, say_short
+from syncpoint.saga.model import JournalEntry, SagaFinished, StepAbandoned, StepId, WriterToken
+from syncpoint.saga.protocol import SagaStateMachine
+from syncpoint.saga.raised import to_step_failure
+from syncpoint.saga.running import EvictableFunction
+from syncpoint.saga.threads import SagaThreadPool, log_shortage
 from syncpoint.saga.values import RecordedByNewerCode
 
 _T = TypeVar("_T")
 
-HELD = StepId("held")
+ACTIVATION_RETRY = StepId("held")
 """Timer key for retrying an activation after a resource shortage. Inputs queue meanwhile."""
 
 
-class SagaSurroundings(Protocol):
+class DriverHost(Protocol):
     """The part of `SagaEngine` that a driver uses."""
 
-    engine: Engine
+    engine: TransactionEngine
     journal: Journal
-    calls: Calls
-    threads: Threads
-    clock: Clock
+    executor: StepExecutor
+    threads: SagaThreadPool
+    clock: WorkerClock
     drivers: dict[RunId, SagaDriver]
 
-    async def until_told(self, run: RunId, seconds: float) -> Done | None:
+    async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
         """Wait for the end of a saga in this process; return None after the timeout."""
 
-    def told(self, run: RunId, done: Done) -> None:
+    def on_saga_finished(self, run: RunId, done: SagaFinished) -> None:
         """Report that the saga's outcome is durable."""
 
-    def left(self, driver: SagaDriver, reason: str) -> None:
+    def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
         """Report that the driver has stopped. `reason` is set if the saga cannot continue here."""
 
     def hand_over(self, run: RunId, reason: str) -> None:
         """Let another worker take the saga over soon, because it needs newer code."""
 
-    def take_again(self, run: RunId) -> None:
+    def schedule_retake(self, run: RunId) -> None:
         """Request a new driver for the saga, after this one hit a temporary shortage."""
 
 
@@ -107,42 +112,44 @@ class SagaDriver:
 
     def __init__(
         self,
-        host: SagaSurroundings,
+        host: DriverHost,
         start: SagaStart,
         saga: SagaFunction[..., Any, Any],
         context: SagaContext,
     ) -> None:
         self.run = run = start.run
-        self.token = Token(secrets.token_hex(8))
+        self.token = WriterToken(secrets.token_hex(8))
         started_ms = id_time_ms(TransactionId(run))
-        self.core = Saga(self.token, host.engine.member, started_ms, saga.timeout)
-        self.is_over = False
+        self.machine = SagaStateMachine(self.token, host.engine.member, started_ms, saga.timeout)
+        self.is_stopped = False
         self._trace = tracing.SagaSpan("saga", saga=saga.name, run=run)
-        self._marker = MarkerWriter(self.core, self.post, host.engine.settings.timeout)
-        self.children = ChildSupervisor(self, host, start, self._insist, self._break)
-        self._around = host
+        self._marker = MarkerWriter(self.machine, self.post, host.engine.settings.timeout)
+        self.children = ChildSupervisor(
+            self, host, start, self._retry_indefinitely, self._handle_error
+        )
+        self._host = host
         self._saga = saga
         self._context = context
-        self._function: RunningFunction | None = None
-        self._events: deque[Event] = deque()
+        self._function: EvictableFunction | None = None
+        self._events: deque[SagaInput] = deque()
         self._is_posting = False
         self._tasks: set[asyncio.Future[Any]] = set()
-        self._calls: dict[StepId, tuple[Call, asyncio.Task[None]]] = {}
-        self._alarms: dict[StepId, Alarm] = {}
+        self._calls: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
+        self._timers: dict[StepId, CancellableTimer] = {}
         self._is_draining = False
         self._idle = asyncio.Event()
         self._start_record: SagaStart | None = None
         """The start record of a new saga, which is written with its first entry."""
-        self._begun: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
+        self._started: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
 
     def __repr__(self) -> str:
-        return f"<Driver of {self._saga.name} {self.run} {self.core!r}>"
+        return f"<Driver of {self._saga.name} {self.run} {self.machine!r}>"
 
-    def is_at_work(self, paused: Container[asyncio.Task[None]]) -> bool:
+    def is_busy(self, paused: Container[asyncio.Task[None]]) -> bool:
         """Return whether the saga does more than wait for a timer, an event or a `paused` call."""
         calls = [task for _, task in self._calls.values() if task not in paused]
         has_work = calls or self._tasks or self._events or self.children.is_stopping
-        return bool(has_work) or HELD in self._alarms
+        return bool(has_work) or ACTIVATION_RETRY in self._timers
 
     # Starting and stopping.
 
@@ -154,193 +161,197 @@ class SagaDriver:
         attempts.
         """
         self._start_record = start
-        self._begun = started = asyncio.get_running_loop().create_future()
+        self._started = started = asyncio.get_running_loop().create_future()
         self.open(arguments)
         return started
 
-    def open(self, arguments: bytes, entries: Sequence[Entry] = ()) -> None:
+    def open(self, arguments: bytes, entries: Sequence[JournalEntry] = ()) -> None:
         """Start the state machine with the complete journal, which is empty for a new saga."""
-        self._function = RunningFunction(
-            self._saga, arguments, self.run, self._around.threads, self._context
+        self._function = EvictableFunction(
+            self._saga, arguments, self.run, self._host.threads, self._context
         )
-        self.post(Opened(tuple(entries), self._around.clock.now_ms()))
+        self.post(JournalLoaded(tuple(entries), self._host.clock.now_ms()))
 
     async def drain(self) -> None:
         """Wait until running calls have ended and are recorded, without starting new ones."""
         self._is_draining = True
-        self._look_idle()
+        self._update_idle()
         await self._idle.wait()
 
     def drop(self, reason: str = "") -> None:
         """Stop immediately, as a crash would, leaving the saga to be taken over."""
-        if self.is_over:
+        if self.is_stopped:
             return
-        self.is_over = True
+        self.is_stopped = True
         self._trace.end()
         self._idle.set()
         self.children.update()
-        self._marker.update(is_over=self.is_over)
+        self._marker.update(is_over=self.is_stopped)
         for task in (*self._tasks, *(task for _, task in self._calls.values())):
             task.cancel()
-        for timer in self._alarms.values():
+        for timer in self._timers.values():
             timer.cancel()
         if self._function is not None:
             self._function.drop()
-        if self._begun is not None and not self._begun.done():
+        if self._started is not None and not self._started.done():
             message = f"the saga may have begun, but {reason or 'the coordinator closes'}"
-            self._begun.set_exception(
+            self._started.set_exception(
                 LogUnavailable(f"{message}: start it again under the same id")
             )
-        self._around.left(self, reason)
+        self._host.on_driver_stopped(self, reason)
 
-    async def look(self) -> None:
+    async def poll_journal(self) -> None:
         """Read the entries that other writers have appended. Raises `LogUnavailable`."""
-        number = self.core.next_entry
+        number = self.machine.next_entry
         try:
-            entries = await read_entries(self._around.journal, self.run, number)
+            entries = await read_entries(self._host.journal, self.run, number)
         except ValueError as error:
-            self._break(error)
+            self._handle_error(error)
             return
         if entries and self._start_record is not None:
-            self._tell_begun(self._start_record)  # the log's response may have been lost
+            self._resolve_start(self._start_record)  # the log's response may have been lost
         for position, entry in enumerate(entries, number):
-            if not self.is_over:
-                self.post(EntryStands(position, entry))
-        if number and not entries and not await self._around.journal.entries(self.run, 0, 1):
-            self.post(Gone())
+            if not self.is_stopped:
+                self.post(EntryRecorded(position, entry))
+        if number and not entries and not await self._host.journal.entries(self.run, 0, 1):
+            self.post(JournalPurged())
 
     # The input loop.
 
-    def post(self, event: Event) -> None:
+    def post(self, event: SagaInput) -> None:
         """Feed an input to the state machine and start the resulting actions."""
         self._events.append(event)
-        if not (self._is_posting or HELD in self._alarms):  # otherwise it is processed later
-            self._take_events()
+        if not (
+            self._is_posting or ACTIVATION_RETRY in self._timers
+        ):  # otherwise it is processed later
+            self._process_events()
 
-    def _take_events(self, deferred: Begin | Reply | None = None) -> None:
+    def _process_events(self, deferred: StartFunction | ResumeFunction | None = None) -> None:
         self._is_posting = True
         try:
             if deferred is not None:
-                self._turn(deferred)
-            while self._events and not self.is_over and HELD not in self._alarms:
-                for action in self.core.step(self._events.popleft()):
+                self._activate(deferred)
+            while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
+                for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
         except Exception as error:
-            self._break(error)
+            self._handle_error(error)
         finally:
             self._is_posting = False
         self.children.update()
-        self._marker.update(is_over=self.is_over)
-        self._look_idle()
+        self._marker.update(is_over=self.is_stopped)
+        self._update_idle()
 
-    def _perform(self, action: Action) -> None:
+    def _perform(self, action: SagaAction) -> None:
         match action:
-            case Begin() | Reply():
-                self._turn(action)
-            case Append():
-                if not self._append_at_once(action):
-                    self._start(self._append(action))
-            case Call() if not self._is_draining:
-                self._calls[action.started.step] = action, self._task(self._call(action))
-            case Close():
-                self._start(self._close(action))
-            case Sleep(sleep, due_ms):
-                fire = partial(self._ring, sleep)
-                self._alarms[sleep] = self._around.clock.ring_at(due_ms, fire)
-            case Stop(key):
-                timer = self._alarms.pop(key, None)
+            case StartFunction() | ResumeFunction():
+                self._activate(action)
+            case AppendEntry():
+                if not self._append_nowait(action):
+                    self._spawn(self._append(action))
+            case CallStep() if not self._is_draining:
+                self._calls[action.started.step] = action, self._create_task(self._call(action))
+            case FenceStep():
+                self._spawn(self._fence(action))
+            case StartTimer(sleep, due_ms):
+                fire = partial(self._fire_timer, sleep)
+                self._timers[sleep] = self._host.clock.ring_at(due_ms, fire)
+            case CancelOperation(key):
+                timer = self._timers.pop(key, None)
                 if timer is not None:
                     timer.cancel()
                 elif key in self._calls:
-                    self._stop(*self._calls[key])
+                    self._cancel_call(*self._calls[key])
             case StopChild(link):
                 self.children.stop(link)
-            case Tell(done):
-                self._around.told(self.run, done)
+            case ReportOutcome(done):
+                self._host.on_saga_finished(self.run, done)
                 self.drop()
-            case Leave(parked):
+            case ReleaseSaga(parked):
                 self.drop("it is parked, and its journal says why" if parked else "")
 
-    def _stop(self, call: Call, task: asyncio.Task[None]) -> None:
-        self._around.calls.stop(task)
+    def _cancel_call(self, call: CallStep, task: asyncio.Task[None]) -> None:
+        self._host.executor.stop(task)
         if getcoroutinestate(cast(Any, task.get_coro())) == CORO_CREATED:
             # The task will never run, so it cannot report its own cancellation.
             del self._calls[call.started.step]
             self._events.append(
-                StepAnswered(
-                    call.started.step, call.operation, GivenUp(), self._around.clock.now_ms()
+                CallCompleted(
+                    call.started.step, call.operation, StepAbandoned(), self._host.clock.now_ms()
                 )
             )
 
-    def _turn(self, action: Begin | Reply) -> None:
+    def _activate(self, action: StartFunction | ResumeFunction) -> None:
         """Run the saga function until it waits, and queue the result ahead of all other inputs."""
         function = self._function
         assert function is not None
         try:
-            commands = function.tell(action)
+            commands = function.activate(action)
         except RecordedByNewerCode as error:
             if (
                 not self._calls
             ):  # a step in a thread would keep running while another worker repeats it
-                self._around.hand_over(self.run, str(error))
+                self._host.hand_over(self.run, str(error))
             self.drop(str(error))
         except TransactionError as error:
-            self._events.appendleft(Unfit(str(error)))
-        except RunsShort as error:
-            self._hold(action, function.failures, error)
+            self._events.appendleft(ActivationFailed(str(error)))
+        except ResourceExhausted as error:
+            self._retry_activation_later(action, function.failures, error)
         else:
-            self._events.appendleft(Turned(tuple(commands), function.outcome))
+            self._events.appendleft(ActivationCompleted(tuple(commands), function.outcome))
 
-    def _hold(self, action: Begin | Reply, failures: int, error: RunsShort) -> None:
+    def _retry_activation_later(
+        self, action: StartFunction | ResumeFunction, failures: int, error: ResourceExhausted
+    ) -> None:
         """Retry an activation after a backoff. Nothing is recorded, and inputs queue meanwhile."""
-        say_short(failures, f"saga run {self.run} waits", error)
+        log_shortage(failures, f"saga run {self.run} waits", error)
 
         def go_on() -> None:
-            del self._alarms[HELD]
-            self._take_events(action)
+            del self._timers[ACTIVATION_RETRY]
+            self._process_events(action)
 
-        settings = self._around.engine.settings
+        settings = self._host.engine.settings
         delay = min(settings.retry_first * 2.0 ** min(failures, 20), settings.retry_most)
-        self._alarms[HELD] = asyncio.get_running_loop().call_later(delay, go_on)
+        self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, go_on)
 
-    def _ring(self, sleep: StepId) -> None:
-        del self._alarms[sleep]
-        if self.core.awaits_events:
-            self._start(self._ring_after_reading(sleep))
+    def _fire_timer(self, sleep: StepId) -> None:
+        del self._timers[sleep]
+        if self.machine.awaits_events:
+            self._spawn(self._fire_timer_after_poll(sleep))
         else:
-            self.post(Due(sleep, self._around.clock.now_ms()))
+            self.post(TimerDue(sleep, self._host.clock.now_ms()))
 
-    async def _ring_after_reading(self, sleep: StepId) -> None:
+    async def _fire_timer_after_poll(self, sleep: StepId) -> None:
         """Read the journal first: it may hold an event that was sent before the timer was due."""
-        await self._insist("the log", self.look)
-        self.post(Due(sleep, self._around.clock.now_ms()))
+        await self._retry_indefinitely("the log", self.poll_journal)
+        self.post(TimerDue(sleep, self._host.clock.now_ms()))
 
-    def _task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _create_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         # An empty context, since the caller's would not be available after a crash either.
         return asyncio.get_running_loop().create_task(coroutine, context=Context())
 
-    def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = self._task(coroutine)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._break(error)
-        self._look_idle()
+            self._handle_error(error)
+        self._update_idle()
 
-    def _look_idle(self) -> None:
+    def _update_idle(self) -> None:
         if self._is_draining and not self._tasks and not self._calls:
             self._idle.set()
 
-    def _break(self, error: BaseException) -> None:
+    def _handle_error(self, error: BaseException) -> None:
         """Stop the driver after an unexpected error. A temporary one leads to a new takeover."""
-        if is_short(error) or isinstance(error, PayloadCodecError):
-            self._around.take_again(self.run)
+        if is_resource_exhaustion(error) or isinstance(error, PayloadCodecError):
+            self._host.schedule_retake(self.run)
             self.drop()
-        elif not self.is_over:
-            kind, location = kind_of(error), raised_at(error)
+        elif not self.is_stopped:
+            kind, location = describe_error_type(error), format_traceback_locations(error)
             fields = {"run": self.run, "error": kind, "place": location}
             message = "a bug stops saga run %s here: %s at %s"
             log_event(logger, logging.CRITICAL, "broken", message, *fields.values(), **fields)
@@ -348,35 +359,35 @@ class SagaDriver:
 
     # Asynchronous actions.
 
-    def _append_at_once(self, action: Append) -> bool:
+    def _append_nowait(self, action: AppendEntry) -> bool:
         """Start an append without a wrapper task. Return False if the local clock is too far
         behind.
         """
         failpoint.reach("append:before", self)
         try:
-            proposed = self._written(action)
+            proposed = self._build_entry(action)
         except LogUnavailable:
             return False
-        write = self._ask_log(action, proposed[1])
+        write = self._write_entry(action, proposed[1])
 
         def done(future: asyncio.Future[bytes | SagaRun | None]) -> None:
             self._tasks.discard(future)
-            if self.is_over or future.cancelled():
+            if self.is_stopped or future.cancelled():
                 return
             try:
                 failure = future.exception()
                 if failure is None:
-                    self._appended(action, proposed, future.result())
-                elif isinstance(failure, LogFull) and self._has_not_begun(failure):
+                    self._on_appended(action, proposed, future.result())
+                elif isinstance(failure, LogFull) and self._fail_start_if_unwritten(failure):
                     self.drop()
-                elif isinstance(failure, PayloadCodecError) and self._begun is not None:
-                    if not self._begun.done():
-                        self._begun.set_exception(failure)
+                elif isinstance(failure, PayloadCodecError) and self._started is not None:
+                    if not self._started.done():
+                        self._started.set_exception(failure)
                     self.drop()
                 elif isinstance(failure, Exception):
-                    self._start(self._append(action, proposed, failure))
+                    self._spawn(self._append(action, proposed, failure))
             except BaseException as error:
-                self._break(error)
+                self._handle_error(error)
 
         context = Context()  # empty, as in `_create_task`
         future = context.run(asyncio.ensure_future, write)
@@ -384,124 +395,131 @@ class SagaDriver:
         future.add_done_callback(done, context=context)
         return True
 
-    def _has_not_begun(self, failure: LogFull) -> bool:
+    def _fail_start_if_unwritten(self, failure: LogFull) -> bool:
         """Fail the pending start and return True if the full log wrote nothing of the saga."""
-        if not failure.nothing_written or self._begun is None or self._begun.done():
+        if not failure.nothing_written or self._started is None or self._started.done():
             return False
-        self._begun.set_exception(LogFull(f"the saga has not begun: {failure}"))
+        self._started.set_exception(LogFull(f"the saga has not begun: {failure}"))
         return True
 
     async def _append(
         self,
-        action: Append,
-        proposed: tuple[Entry, bytes] | None = None,
+        action: AppendEntry,
+        proposed: tuple[JournalEntry, bytes] | None = None,
         failure: Exception | None = None,
     ) -> None:
         """Append an entry with retries, reusing `proposed` because it may already be stored."""
 
-        async def append() -> tuple[tuple[Entry, bytes], bytes | SagaRun | None]:
+        async def append() -> tuple[tuple[JournalEntry, bytes], bytes | SagaRun | None]:
             nonlocal proposed
-            proposed = proposed or self._written(action)
-            if self._begun is not None and self._begun.done() and not action.number:
+            proposed = proposed or self._build_entry(action)
+            if self._started is not None and self._started.done() and not action.number:
                 return proposed, None  # the caller has stopped waiting for the start
-            return proposed, await self._ask_log(action, proposed[1])
+            return proposed, await self._write_entry(action, proposed[1])
 
-        self._appended(action, *await self._insist("the log", append, failure))
+        self._on_appended(action, *await self._retry_indefinitely("the log", append, failure))
 
-    def _ask_log(self, action: Append, entry: bytes) -> Awaitable[bytes | SagaRun | None]:
+    def _write_entry(self, action: AppendEntry, entry: bytes) -> Awaitable[bytes | SagaRun | None]:
         """Write an entry to the log, with the start record if it is a new saga's first."""
-        ended_ms = self._around.clock.now_ms() if isinstance(action.events[-1], Done) else None
-        journal = self._around.journal
+        ended_ms = (
+            self._host.clock.now_ms() if isinstance(action.events[-1], SagaFinished) else None
+        )
+        journal = self._host.journal
         if self._start_record is not None and not action.number:
             return journal.start_saga(self._start_record, entry, ended_ms=ended_ms)
         return journal.append(self.run, action.number, entry, ended_ms=ended_ms)
 
-    def _appended(
-        self, action: Append, proposed: tuple[Entry, bytes], stored: bytes | SagaRun | None
+    def _on_appended(
+        self,
+        action: AppendEntry,
+        proposed: tuple[JournalEntry, bytes],
+        stored: bytes | SagaRun | None,
     ) -> None:
         if isinstance(stored, SagaRun):
-            self._tell_begun(stored.start)
+            self._resolve_start(stored.start)
             stored = proposed[1] if stored.start.run == self.run else None
         failpoint.reach("append:after", self)
         if stored is None:
-            self.post(Gone())
+            self.post(JournalPurged())
         elif stored == proposed[1]:
-            self.post(EntryStands(action.number, proposed[0]))
+            self.post(EntryRecorded(action.number, proposed[0]))
         else:
-            entry = codec.decode(stored, run=self.run, number=action.number)
-            self.post(EntryStands(action.number, entry))
+            entry = codec.decode_entry(stored, run=self.run, number=action.number)
+            self.post(EntryRecorded(action.number, entry))
 
-    def _tell_begun(self, start: SagaStart) -> None:
+    def _resolve_start(self, start: SagaStart) -> None:
         """Report the start record stored under the saga's id, which may be another caller's."""
-        started, self._begun = self._begun, None
+        started, self._started = self._started, None
         if started is not None and not started.done():
             started.set_result(start)
 
-    def _written(self, action: Append) -> tuple[Entry, bytes]:
+    def _build_entry(self, action: AppendEntry) -> tuple[JournalEntry, bytes]:
         """Build and encode an entry. Raises `LogUnavailable` if the local clock is far behind."""
-        events = self.core.course.name_attempts(action.events, self._around.engine.draw)
-        entry = Entry(self.token, self._around.clock.now_ms(), events)
+        events = self.machine.journal_state.assign_attempt_ids(
+            action.events, self._host.engine.generate_id
+        )
+        entry = JournalEntry(self.token, self._host.clock.now_ms(), events)
         try:
-            return entry, codec.encode(entry, run=self.run, number=action.number)
+            return entry, codec.encode_entry(entry, run=self.run, number=action.number)
         except ValueError as error:
             raise ProtocolError(str(error)) from error  # retrying would not help
 
-    async def _call(self, call: Call) -> None:
+    async def _call(self, call: CallStep) -> None:
         """Run a call and report its end. `_cancel_call` does that for a task that never ran."""
         step = call.started.step
-        completion: StepAnswered | NotNow
+        completion: CallCompleted | CallDeferred
         failpoint.reach("call:before", self)
         try:
             self._enter_context(call)
-            with self._trace.inside("step", step=call.started.name, operation=call.operation):
-                completion = await self._around.calls.call(self.run, call, self._marker)
-        except CannotCall as error:
+            with self._trace.child("step", step=call.started.name, operation=call.operation):
+                completion = await self._host.executor.call(self.run, call, self._marker)
+        except StepUnavailable as error:
             self.drop(str(error))
             return
         except asyncio.CancelledError as error:
-            if self.is_over:
+            if self.is_stopped:
                 raise
             was_stopped = self._calls[step][1].cancelling() > 0
-            outcome = GivenUp() if was_stopped else failure_of(error)
+            outcome = StepAbandoned() if was_stopped else to_step_failure(error)
             if not was_stopped:
-                say_failed(self.run, call, error)
-            completion = StepAnswered(step, call.operation, outcome, self._around.clock.now_ms())
+                log_step_failure(self.run, call, error)
+            completion = CallCompleted(step, call.operation, outcome, self._host.clock.now_ms())
         except Exception as error:
-            self._break(error)
+            self._handle_error(error)
             return
         finally:
             del self._calls[step]
         failpoint.reach("call:after", self)
         self.post(completion)
 
-    def _enter_context(self, call: Call) -> None:
-        """Set the saga's context variables in the task of a call. Raises `CannotCall`."""
+    def _enter_context(self, call: CallStep) -> None:
+        """Set the saga's context variables in the task of a call. Raises `StepUnavailable`."""
         try:
             self._context.enter_step(call.started)
         except TransactionError as error:
-            raise CannotCall(str(error)) from error
+            raise StepUnavailable(str(error)) from error
 
-    async def _close(self, action: Close) -> None:
+    async def _fence(self, action: FenceStep) -> None:
         failpoint.reach("close:before", self)
         step = action.started
-        fence = partial(self._around.calls.close, self.run, action)
-        result = await self._insist(step.kind.resource or "the log", fence)
+        fence = partial(self._host.executor.fence, self.run, action)
+        result = await self._retry_indefinitely(step.kind.resource or "the log", fence)
         failpoint.reach("close:after", self)
-        self.post(Closed(step.step, action.operation, result, self._around.clock.now_ms()))
+        self.post(StepFenced(step.step, action.operation, result, self._host.clock.now_ms()))
 
-    async def _insist(
+    async def _retry_indefinitely(
         self,
         resource: str,
         operation: Callable[[], Awaitable[_T]],
         failure: Exception | None = None,
     ) -> _T:
-        settings = self._around.engine.settings
+        settings = self._host.engine.settings
         delays = (settings.retry_first, settings.retry_most)
-        return await keep_trying(
-            resource, operation, Patience.FOR_EVER, delays, self._not_answered, failure
+        return await retry_with_backoff(
+            resource, operation, RetryMode.FOREVER, delays, self._log_retry, failure
         )
 
-    def _not_answered(self, resource: str, failures: int, error: Exception) -> None:
+    def _log_retry(self, resource: str, failures: int, error: Exception) -> None:
         message = "saga run %s waits for %s, which has failed %d times: %s"
         fields = {"run": self.run, "resource": resource, "failures": failures, "error": str(error)}
         log_event(logger, retry_level(failures), "waits", message, *fields.values(), **fields)

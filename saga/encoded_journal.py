@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from syncpoint.coordinator.log.journal import Journal, Keep, SagaPage, SagaRun
+from syncpoint.coordinator.log.journal import Journal, SagaPage, SagaRun, TombstoneFactory
 from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.saga import envelopes
@@ -71,7 +71,7 @@ class EncodedJournal:
         return await self._journal.oldest_run()
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: Keep | None = None
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> int:
         return await self._journal.forget_sagas(limit, ended_before_ms=ended_before_ms, keep=keep)
 

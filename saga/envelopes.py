@@ -15,33 +15,41 @@ from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 from syncpoint.saga import codec
 from syncpoint.saga.context import without_values
-from syncpoint.saga.model import Compensating, Done, Owner, Parked, Resumed, Skipped, State
+from syncpoint.saga.model import (
+    CompensationSkipped,
+    OwnerChanged,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+)
 
 
-class Outline(msgspec.Struct, array_like=True):
+class JournalOutline(msgspec.Struct, array_like=True):
     """The readable part of an entry or a journal. None means that a field did not change."""
 
     owner: str | None = None
-    state: State | None = None
+    state: SagaState | None = None
     is_parked: bool | None = None
     ended_ms: int | None = None
 
 
 class _EntryEnvelope(msgspec.Struct, array_like=True, frozen=True):
-    outline: Outline
+    outline: JournalOutline
     entry: bytes
 
 
 class _StartEnvelope(msgspec.Struct, array_like=True, frozen=True):
     """`outline` has only service and state. `digests` replaces `body` once the saga is purged."""
 
-    outline: codec.Body
+    outline: codec.SagaStartRecord
     digests: bytes
     body: bytes = b""
 
 
-_entries = msgspec.msgpack.Decoder(_EntryEnvelope)
-_starts = msgspec.msgpack.Decoder(_StartEnvelope)
+_entry_decoder = msgspec.msgpack.Decoder(_EntryEnvelope)
+_start_decoder = msgspec.msgpack.Decoder(_StartEnvelope)
 
 
 def _pack(envelope: msgspec.Struct) -> bytes:
@@ -57,36 +65,36 @@ def decode_entry(payloads: Payloads, data: bytes) -> bytes:
     """Reverse `encode_entry`. An undecodable entry is returned as is, and `codec` rejects it."""
     try:
         if is_encoded(data):
-            return payloads.decode(_entries.decode(data[len(PREFIX) :]).entry)
+            return payloads.decode(_entry_decoder.decode(data[len(PREFIX) :]).entry)
     except ValueError:
         pass
     return data
 
 
-def outline_entry(data: bytes, run: str, number: int) -> Outline:
+def outline_entry(data: bytes, run: str, number: int) -> JournalOutline:
     """Return the outline of a plain or encoded entry; raise `ValueError` if it is damaged."""
     if is_encoded(data):
-        return _entries.decode(data[len(PREFIX) :]).outline
-    entry, outline = codec.decode(data, run=run, number=number), Outline()
+        return _entry_decoder.decode(data[len(PREFIX) :]).outline
+    entry, outline = codec.decode_entry(data, run=run, number=number), JournalOutline()
     for event in entry.events:
         match event:
-            case Owner():
+            case OwnerChanged():
                 outline.owner = event.member
-            case Parked():
+            case SagaParked():
                 outline.is_parked = True
-            case Resumed() | Skipped():
+            case SagaResumed() | CompensationSkipped():
                 outline.is_parked = False
-            case Compensating():
-                outline.state, outline.is_parked = State.COMPENSATING, False
-            case Done():
+            case SagaCompensating():
+                outline.state, outline.is_parked = SagaState.COMPENSATING, False
+            case SagaFinished():
                 outline.state, outline.is_parked = event.state, False
                 outline.ended_ms = entry.clock_ms
     return outline
 
 
-def merge_outlines(outlines: Iterable[Outline]) -> Outline:
+def merge_outlines(outlines: Iterable[JournalOutline]) -> JournalOutline:
     """Combine the outlines of consecutive entries; the latest value of each field wins."""
-    merged = Outline()
+    merged = JournalOutline()
     for outline in outlines:
         for name, value in msgspec.structs.asdict(outline).items():
             if value is not None:
@@ -99,9 +107,9 @@ def encode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
     if payloads.codec is None:
         return start
     body = codec.decode_start(start.body, run=start.run)
-    digests = payloads.encode(codec.encode_start(_forgotten_body(body, ""), run=start.run))
+    digests = payloads.encode(codec.encode_start(_purged_body(body, ""), run=start.run))
     envelope = _StartEnvelope(
-        codec.Body(b"", "", body.service), digests, payloads.encode(start.body)
+        codec.SagaStartRecord(b"", "", body.service), digests, payloads.encode(start.body)
     )
     return replace(start, body=_pack(envelope))
 
@@ -111,7 +119,7 @@ def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
     if not is_encoded(start.body):
         return start
     try:
-        envelope = _starts.decode(start.body[len(PREFIX) :])
+        envelope = _start_decoder.decode(start.body[len(PREFIX) :])
         if envelope.body:
             return replace(start, body=payloads.decode(envelope.body))
         body = codec.decode_start(payloads.decode(envelope.digests), run=start.run)
@@ -121,29 +129,29 @@ def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
     return replace(start, body=codec.encode_start(body, run=start.run))
 
 
-def outline_start(start: SagaStart) -> codec.Body:
+def outline_start(start: SagaStart) -> codec.SagaStartRecord:
     """Return the body of a start record, or only its service and state if it is encoded.
 
     Raises:
         ValueError: The record is damaged.
     """
     if is_encoded(start.body):
-        return _starts.decode(start.body[len(PREFIX) :]).outline
+        return _start_decoder.decode(start.body[len(PREFIX) :]).outline
     return codec.decode_start(start.body, run=start.run)
 
 
-def forget_start(start: SagaStart, state: str) -> bytes:
+def purge_start(start: SagaStart, state: str) -> bytes:
     """Return the body to retain with the id of a purged saga; no key is needed.
 
     Raises:
         ValueError: The record is damaged.
     """
-    body = _forgotten_body(outline_start(start), state)
+    body = _purged_body(outline_start(start), state)
     if is_encoded(start.body):
-        return _pack(_StartEnvelope(body, _starts.decode(start.body[len(PREFIX) :]).digests))
+        return _pack(_StartEnvelope(body, _start_decoder.decode(start.body[len(PREFIX) :]).digests))
     return codec.encode_start(body, run=start.run)
 
 
-def _forgotten_body(body: codec.Body, state: str) -> codec.Body:
+def _purged_body(body: codec.SagaStartRecord, state: str) -> codec.SagaStartRecord:
     service = body.service and replace(body.service, participants=())
-    return codec.Body(b"", body.digest, service, state, without_values(body.context))
+    return codec.SagaStartRecord(b"", body.digest, service, state, without_values(body.context))

@@ -12,17 +12,17 @@ from typing import Any, NamedTuple
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.asked import mark_of
+from syncpoint.coordinator.transaction.asked import function_marker
 from syncpoint.coordinator.values import plain, records, stored
 from syncpoint.coordinator.values.classes import find_class, name_class, with_subclasses
-from syncpoint.coordinator.values.codec import Codec, encode_with_tags
+from syncpoint.coordinator.values.codec import ValueCodec, encode_with_tags
 from syncpoint.coordinator.values.errors import CodecError, UnknownClass, UnknownToThisCode
 from syncpoint.coordinator.values.hints import describe
-from syncpoint.coordinator.values.reader import Reader
+from syncpoint.coordinator.values.reader import ValueReader
 from syncpoint.saga import shapes
-from syncpoint.saga.values import VALUE_BYTES_MAX, Value, make_codec
+from syncpoint.saga.values import MAX_VALUE_BYTES, RecordedValueCodec, make_codec
 
-_types_by_shape: dict[bytes, EventType] = {}
+_types_by_schema: dict[bytes, EventType] = {}
 """The types that saga functions have waited for in this process."""
 
 
@@ -40,23 +40,25 @@ def encode_event(name: str, value: object) -> bytes:
             raise
         # The class of a collection says nothing of its items, as in a list of dataclasses.
         with suppress(CodecError):
-            if len(data := encode_with_tags(value)) <= VALUE_BYTES_MAX:
+            if len(data := encode_with_tags(value)) <= MAX_VALUE_BYTES:
                 return data
         raise
 
 
 def _encode_by_class(name: str, value: object) -> bytes:
     cls = type(value)
-    data = Value(cls, f"the value of event {name}").encode(value, with_aliases=True)
+    data = RecordedValueCodec(cls, f"the value of event {name}").encode(value, with_aliases=True)
     if records.field_names(cls) is not None:
         return data + _class_mark(cls)
     if data.startswith(stored.EXACT):  # with a type tag, since the receiver may expect another type
-        return Value(Any, f"the value of event {name}").encode(value, with_aliases=True)
+        return RecordedValueCodec(Any, f"the value of event {name}").encode(
+            value, with_aliases=True
+        )
     return data
 
 
 def _class_mark(cls: type) -> bytes:
-    return mark_of(cls.__name__)
+    return function_marker(cls.__name__)
 
 
 class EventValue(NamedTuple):
@@ -77,12 +79,12 @@ class EventType:
         """Raise `ConfigurationError` if values of this type cannot be recorded."""
         self.codec = make_codec(annotation, f"event {name}")
         self._hint = describe(annotation)
-        self.shape = shapes.shape_of(annotation)
+        self.schema = shapes.encode_schema(annotation)
         self._has_classes = self.codec.uses_pydantic or any(
             records.field_names(cls) is not None for cls in self.codec.classes
         )
-        if self._has_classes and self.shape:
-            _types_by_shape[self.shape] = self
+        if self._has_classes and self.schema:
+            _types_by_schema[self.schema] = self
 
     def read(self, data: bytes, awaited_schema: bytes = b"") -> EventValue:
         """Read a value that was sent.
@@ -97,17 +99,17 @@ class EventType:
         """
         if (cls := self._sent_class(data)) is not None:
             if stored.is_exact(data) or not self._hint.member(cls).args:
-                return EventValue(Codec(cls).decode(data))
+                return EventValue(ValueCodec(cls).decode(data))
             plain.reject_unknown_fields(stored.parse(data), self.codec.annotation)
-        if awaited_schema and awaited_schema != self.shape:
+        if awaited_schema and awaited_schema != self.schema:
             declared = shapes.declared_parts(awaited_schema, stored.to_plain(data))
             plain.reject_unknown_fields(declared, self.codec.annotation)
         value = self._validate(data)
         if not self._has_classes:
             return EventValue(value)
         validated = self.codec.encode(value).data
-        if len(validated) > VALUE_BYTES_MAX:
-            raise CodecError(f"it has {len(validated)} bytes, more than {VALUE_BYTES_MAX}")
+        if len(validated) > MAX_VALUE_BYTES:
+            raise CodecError(f"it has {len(validated)} bytes, more than {MAX_VALUE_BYTES}")
         return EventValue(self.codec.decode(validated), validated)
 
     def _sent_class(self, data: bytes) -> type | None:
@@ -125,7 +127,7 @@ class EventType:
         if self._hint.members and not data[-1:].isspace():
             # A collection or scalar keeps the time zones and models that JSON would lose.
             try:
-                return self._convert(Reader().read(stored.parse(data), Any))
+                return self._convert(ValueReader().read(stored.parse(data), Any))
             except UnknownClass:
                 pass
             except UnknownToThisCode:
@@ -140,17 +142,17 @@ class EventType:
         return msgspec.convert(value, self.codec.annotation)
 
 
-def explain_misfit(schema: bytes, data: bytes) -> str:
+def explain_invalid_event(schema: bytes, data: bytes) -> str:
     """Return why a value does not match the awaited schema, or an empty string if it may match.
 
     The type itself validates the value if this process has it, and its JSON schema otherwise.
     """
-    event_type = _types_by_shape.get(schema) or _loaded_type(schema)
+    event_type = _types_by_schema.get(schema) or _loaded_type(schema)
     if event_type is None:
         class_name = shapes.class_tag(schema).rpartition(":")[2].rpartition(".")[2]
-        if class_name and data.endswith(mark_of(class_name)):
+        if class_name and data.endswith(function_marker(class_name)):
             return ""
-        return shapes.misfit(
+        return shapes.explain_schema_violation(
             schema, msgspec.json.encode(stored.to_plain(data, reveal_secrets=True))
         )
     try:
@@ -171,4 +173,4 @@ def _loaded_type(schema: bytes) -> EventType | None:
     if cls is None or not records.is_pydantic(cls) or name_class(cls) != tag:
         return None
     loaded = EventType(cls, "")
-    return loaded if loaded.shape == schema else None
+    return loaded if loaded.schema == schema else None

@@ -9,49 +9,49 @@ from __future__ import annotations
 import msgspec
 
 from syncpoint.coordinator.model import TransactionId
-from syncpoint.saga.dialogue import Answer, Asked, Outcome
+from syncpoint.saga.dialogue import CommandResponse, FunctionOutcome, SagaCommand
 from syncpoint.saga.model import (
     ChildLinked,
     ChildRecord,
-    Done,
-    Entry,
+    JournalEntry,
     JournalEvent,
-    Operation,
-    Started,
-    StepAnswer,
+    OperationKind,
+    SagaFinished,
     StepId,
+    StepOutcome,
+    StepStarted,
 )
 
 # Inputs.
 
 
-class Opened(msgspec.Struct, frozen=True):
+class JournalLoaded(msgspec.Struct, frozen=True):
     """The first input: all entries of the journal, or none for a new saga.
 
     `clock_ms` is the current time, which shows whether the saga's deadline has passed.
     """
 
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[JournalEntry, ...] = ()
     clock_ms: int = 0
 
 
-class Turned(msgspec.Struct, frozen=True):
+class ActivationCompleted(msgspec.Struct, frozen=True):
     """The saga function ran until all its tasks were waiting, or until it ended.
 
     `commands` are those that it issued, in order. Follows `StartFunction` or `ResumeFunction`.
     """
 
-    asked: tuple[Asked, ...] = ()
-    outcome: Outcome | None = None
+    commands: tuple[SagaCommand, ...] = ()
+    outcome: FunctionOutcome | None = None
 
 
-class Unfit(msgspec.Struct, frozen=True, gc=False):
+class ActivationFailed(msgspec.Struct, frozen=True, gc=False):
     """The saga function cannot run in this process. Follows `StartFunction` or `ResumeFunction`."""
 
     reason: str
 
 
-class StepAnswered(msgspec.Struct, frozen=True, gc=False):
+class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     """A `CallStep` ended at `clock_ms`; after `CancelOperation`, possibly with `StepAbandoned`.
 
     Attributes:
@@ -60,50 +60,50 @@ class StepAnswered(msgspec.Struct, frozen=True, gc=False):
     """
 
     step: StepId
-    operation: Operation
-    answer: StepAnswer
+    operation: OperationKind
+    outcome: StepOutcome
     clock_ms: int
     counts: bool = True
     is_final: bool = False
 
 
-class NotNow(msgspec.Struct, frozen=True, gc=False):
+class CallDeferred(msgspec.Struct, frozen=True, gc=False):
     """A `CallStep` failed for lack of threads, files, memory or connections.
 
     The step is called again, and nothing is written to the journal.
     """
 
     step: StepId
-    operation: Operation
+    operation: OperationKind
 
 
-class Closed(msgspec.Struct, frozen=True, gc=False):
+class StepFenced(msgspec.Struct, frozen=True, gc=False):
     """Result of `FenceStep`. `result` is None if no attempt took effect or ever will."""
 
     step: StepId
-    operation: Operation
+    operation: OperationKind
     result: bytes | None
     clock_ms: int
 
 
-class Due(msgspec.Struct, frozen=True, gc=False):
+class TimerDue(msgspec.Struct, frozen=True, gc=False):
     """The timer of a `StartTimer` has expired."""
 
     sleep: StepId
     clock_ms: int
 
 
-class EntryStands(msgspec.Struct, frozen=True, gc=False):
+class EntryRecorded(msgspec.Struct, frozen=True, gc=False):
     """The journal holds `entry` at `number`, from this writer or another.
 
     It follows `AppendEntry`, but may also arrive without one, for example for an operator's entry.
     """
 
     number: int
-    entry: Entry
+    entry: JournalEntry
 
 
-class Gone(msgspec.Struct, frozen=True, gc=False):
+class JournalPurged(msgspec.Struct, frozen=True, gc=False):
     """The run has been purged, so nothing can be appended to its journal."""
 
 
@@ -111,44 +111,44 @@ class MarkerNeeded(msgspec.Struct, frozen=True):
     """A step waits for a `FormatMarker` in the journal before it commits its result."""
 
 
-class ChildNoted(msgspec.Struct, frozen=True, gc=False):
+class ChildReported(msgspec.Struct, frozen=True, gc=False):
     """A step is about to start a child saga, or a `StopChild` has made progress."""
 
     record: ChildRecord
 
 
-Event = (
-    Opened
-    | ChildNoted
+SagaInput = (
+    JournalLoaded
+    | ChildReported
     | MarkerNeeded
-    | Turned
-    | Unfit
-    | StepAnswered
-    | NotNow
-    | Closed
-    | Due
-    | EntryStands
-    | Gone
+    | ActivationCompleted
+    | ActivationFailed
+    | CallCompleted
+    | CallDeferred
+    | StepFenced
+    | TimerDue
+    | EntryRecorded
+    | JournalPurged
 )
 
 # Actions.
 
 
-class Begin(msgspec.Struct, frozen=True, gc=False):
+class StartFunction(msgspec.Struct, frozen=True, gc=False):
     """Start the saga function at this time. The next input must be the activation's result."""
 
     clock_ms: int
 
 
-class Reply(msgspec.Struct, frozen=True, gc=False):
+class ResumeFunction(msgspec.Struct, frozen=True, gc=False):
     """Deliver a response to the saga function. The next input must be the activation's result."""
 
     key: StepId
-    answer: Answer
+    response: CommandResponse
     clock_ms: int
 
 
-class Append(msgspec.Struct, frozen=True, gc=False):
+class AppendEntry(msgspec.Struct, frozen=True, gc=False):
     """Write these events as entry `number`, retrying with the same bytes until the log responds.
 
     The writer adds what the state machine cannot know: its token, its clock, and a new transaction
@@ -159,7 +159,7 @@ class Append(msgspec.Struct, frozen=True, gc=False):
     events: tuple[JournalEvent, ...]
 
 
-class Call(msgspec.Struct, frozen=True, gc=False):
+class CallStep(msgspec.Struct, frozen=True, gc=False):
     """Run a step or its compensation. Its start is already in the journal.
 
     Attributes:
@@ -168,26 +168,26 @@ class Call(msgspec.Struct, frozen=True, gc=False):
         failures: The number of failures so far, which determines the backoff.
     """
 
-    started: Started
-    operation: Operation
+    started: StepStarted
+    operation: OperationKind
     attempt: TransactionId | None
     result: bytes | None
     failures: int
 
 
-class Close(msgspec.Struct, frozen=True, gc=False):
+class FenceStep(msgspec.Struct, frozen=True, gc=False):
     """Prevent any call in progress from taking effect, and report whether one did.
 
     For a transactional step this decides the attempt; for a barrier step it inserts the barrier
     row.
     """
 
-    started: Started
-    operation: Operation
+    started: StepStarted
+    operation: OperationKind
     attempt: TransactionId | None
 
 
-class Stop(msgspec.Struct, frozen=True, gc=False):
+class CancelOperation(msgspec.Struct, frozen=True, gc=False):
     """Cancel a `CallStep`, which still reports its end, or a `StartTimer`, which does not."""
 
     key: StepId
@@ -199,20 +199,20 @@ class StopChild(msgspec.Struct, frozen=True, gc=False):
     link: ChildLinked
 
 
-class Sleep(msgspec.Struct, frozen=True, gc=False):
+class StartTimer(msgspec.Struct, frozen=True, gc=False):
     """Respond with `TimerDue` at `due_ms`, in milliseconds since the epoch."""
 
     sleep: StepId
     due_ms: int
 
 
-class Tell(msgspec.Struct, frozen=True, gc=False):
+class ReportOutcome(msgspec.Struct, frozen=True, gc=False):
     """Report the saga's durable outcome to all waiters. They are notified of nothing else."""
 
-    done: Done
+    done: SagaFinished
 
 
-class Leave(msgspec.Struct, frozen=True, gc=False):
+class ReleaseSaga(msgspec.Struct, frozen=True, gc=False):
     """Stop all work on this saga in this process, as a crash would.
 
     Either another process has taken the saga over, or it is parked and `parked` is the reason. To
@@ -222,4 +222,15 @@ class Leave(msgspec.Struct, frozen=True, gc=False):
     parked: str = ""
 
 
-Action = Begin | Reply | Append | Call | Close | Stop | StopChild | Sleep | Tell | Leave
+SagaAction = (
+    StartFunction
+    | ResumeFunction
+    | AppendEntry
+    | CallStep
+    | FenceStep
+    | CancelOperation
+    | StopChild
+    | StartTimer
+    | ReportOutcome
+    | ReleaseSaga
+)

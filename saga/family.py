@@ -10,10 +10,10 @@ import msgspec
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.course import Course
-from syncpoint.saga.forgetting import body_of, end_of
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.forgetting import get_purged_outcome, read_start_record
 from syncpoint.saga.journals import find_run, read_entries
-from syncpoint.saga.model import ChildLinked, Parent
+from syncpoint.saga.model import ChildLinked, ParentLink
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"
@@ -39,17 +39,17 @@ class Relative(msgspec.Struct, frozen=True):
     has_journal: bool
 
 
-def parent_of(run: SagaRun) -> Parent | None:
+def get_parent_link(run: SagaRun) -> ParentLink | None:
     """Return the parent named in a start record; None if there is none or it is unreadable."""
     try:
-        return body_of(run.start).parent
+        return read_start_record(run.start).parent
     except ValueError:
         return None
 
 
 def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
     """Return whether the linked step started this run, rather than found it under the id."""
-    parent = parent_of(run)
+    parent = get_parent_link(run)
     if parent is not None:
         return (parent.run, parent.step) == (parent_run, link.step)
     # Release 0.2.0 and deleted journals name no parent, but an idempotency key identifies it.
@@ -58,7 +58,7 @@ def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
 
 async def find_parent(journal: Journal, run: SagaRun) -> Relative | None:
     """Return the saga whose step started this one, if any. Raises `LogUnavailable`."""
-    parent = parent_of(run)
+    parent = get_parent_link(run)
     if parent is None:
         return None
     parent_run = await find_run(journal, parent.saga)
@@ -88,9 +88,11 @@ async def find_children(
 async def _describe(journal: Journal, run: SagaRun, step: str, *, detached: bool) -> Relative:
     try:
         if run.is_forgotten:
-            state = str(end_of(run).state)
+            state = str(get_purged_outcome(run).state)
         else:
-            state = str(Course.read(await read_entries(journal, run.start.run)).state)
+            state = str(
+                SagaJournalState.from_entries(await read_entries(journal, run.start.run)).state
+            )
     except LogUnavailable:
         raise
     except (ValueError, TransactionError):

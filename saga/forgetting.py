@@ -9,64 +9,66 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.barrier import Barriers, HasBarriers
+from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.sweep import smallest_clock_ms
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.journal import Journal, Keep, SagaRun
+from syncpoint.coordinator.log.journal import Journal, SagaRun, TombstoneFactory
 from syncpoint.coordinator.log.server_clocks import TOLERANCE_MS
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.saga import codec, envelopes
-from syncpoint.saga.model import Cause, Done, State
+from syncpoint.saga.model import CompensationCause, SagaFinished, SagaState
 
 
-def keep(run: SagaRun, last: bytes) -> bytes | None:
+def build_tombstone(run: SagaRun, last: bytes) -> bytes | None:
     """Return the data to retain with a purged saga's id; None to drop a generated id."""
     start = run.start
     if start.saga == start.run:
         return None
     try:
         outline = envelopes.outline_entry(last, start.run, run.entries - 1)
-        return envelopes.forget_start(start, "" if outline.ended_ms is None else str(outline.state))
+        return envelopes.purge_start(start, "" if outline.ended_ms is None else str(outline.state))
     except ValueError:
         return b""
 
 
-def body_of(start: SagaStart) -> codec.Body:
+def read_start_record(start: SagaStart) -> codec.SagaStartRecord:
     """Decode a start record, even that of a purged saga. Raises `ValueError` if it is damaged."""
-    return envelopes.outline_start(start) if start.body else codec.Body(b"", "")
+    return envelopes.outline_start(start) if start.body else codec.SagaStartRecord(b"", "")
 
 
-def end_of(run: SagaRun) -> Done:
+def get_purged_outcome(run: SagaRun) -> SagaFinished:
     """Return the final event of a purged saga, without its result.
 
     Raises:
         TransactionError: An older release purged the saga without retaining its state.
     """
-    state = body_of(run.start).state
+    state = read_start_record(run.start).state
     if not state:
         raise TransactionError(
             f"saga {run.start.saga} has ended and was purged, including its outcome. It does "
             "not run again under this id: check its effects, and give a new saga a new id"
         )
-    reason = None if state == State.COMPLETED else Cause("the cause has been purged", "")
-    return Done(State(state), cause=reason)
+    reason = (
+        None if state == SagaState.COMPLETED else CompensationCause("the cause has been purged", "")
+    )
+    return SagaFinished(SagaState(state), cause=reason)
 
 
-AT_ONCE = 100
+PURGE_BATCH_SIZE = 100
 """Sagas or rows per delete. It is small because other writers wait for the log meanwhile."""
 
 
-class Forgotten(msgspec.Struct, frozen=True):
+class SagaPurgeResult(msgspec.Struct, frozen=True):
     """The number of purged sagas, and the error of each participant whose barrier rows remain."""
 
     sagas: int
-    left: dict[str, str]
+    errors: dict[str, str]
 
 
-async def forget_sagas(
-    coordinator: Coordinator, journal: Journal, keep: Keep | None = None
-) -> Forgotten:
+async def purge_sagas(
+    coordinator: Coordinator, journal: Journal, keep: TombstoneFactory | None = None
+) -> SagaPurgeResult:
     """Purge the sagas that ended more than `saga_retention` ago. Raises `LogUnavailable`.
 
     `journal` is the coordinator's log. `keep` returns the data to retain with a saga's id for
@@ -77,27 +79,29 @@ async def forget_sagas(
     await engine.refresh_clock()
     now_ms = engine.clock.expiry_ms()
     # A heartbeat is always a little old, so only a larger difference means another clock.
-    now_ms = min(now_ms, smallest_clock_ms(await engine.alive(), now_ms) + TOLERANCE_MS)
+    now_ms = min(now_ms, smallest_clock_ms(await engine.read_members(), now_ms) + TOLERANCE_MS)
     before_ms = now_ms - int(engine.settings.saga_retention * 1000)
     sagas = 0
-    while count := await journal.forget_sagas(AT_ONCE, ended_before_ms=before_ms, keep=keep):
+    while count := await journal.forget_sagas(
+        PURGE_BATCH_SIZE, ended_before_ms=before_ms, keep=keep
+    ):
         sagas += count
     ids_before_ms = now_ms - int(engine.settings.saga_id_retention * 1000)
-    while await journal.forget_ids(AT_ONCE, ended_before_ms=ids_before_ms):
+    while await journal.forget_ids(PURGE_BATCH_SIZE, ended_before_ms=ids_before_ms):
         pass
     # A new saga's run id is later than this, unless its clock is off by the whole retention.
     newest = RunId(id_floor(before_ms))
     before = min(await journal.oldest_run() or newest, newest)
     errors = {}
     for participant in engine.participants.values():
-        if isinstance(participant, HasBarriers):
+        if isinstance(participant, BarrierProvider):
             try:
-                await _forget_rows(participant.barriers, before)
+                await _purge_barrier_rows(participant.barriers, before)
             except TransactionError as error:
                 errors[participant.name] = str(error)
-    return Forgotten(sagas, errors)
+    return SagaPurgeResult(sagas, errors)
 
 
-async def _forget_rows(barriers: Barriers, before: RunId) -> None:
-    while await barriers.forget(before, AT_ONCE):
+async def _purge_barrier_rows(barriers: BarrierStore, before: RunId) -> None:
+    while await barriers.forget(before, PURGE_BATCH_SIZE):
         pass

@@ -15,13 +15,15 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.values.stored import EXACT
 from syncpoint.saga.events import MarkerNeeded
-from syncpoint.saga.protocol import Saga
+from syncpoint.saga.protocol import SagaStateMachine
 
 
 class MarkerWriter:
     """Writes the `FormatMarker` of one saga. Create it on the coordinator's event loop."""
 
-    def __init__(self, machine: Saga, post: Callable[[MarkerNeeded], None], timeout: float) -> None:
+    def __init__(
+        self, machine: SagaStateMachine, post: Callable[[MarkerNeeded], None], timeout: float
+    ) -> None:
         self._core = machine
         self._post = post
         self._timeout = timeout
@@ -30,7 +32,7 @@ class MarkerWriter:
 
     def update(self, *, is_over: bool) -> None:
         """Wake the waiting steps; call this after the saga has changed or its driver has ended."""
-        if is_over or self._core.course.is_marker_written:
+        if is_over or self._core.journal_state.is_marker_written:
             self._settled.set()
 
     async def protect(self, result: bytes | None) -> None:
@@ -55,5 +57,5 @@ class MarkerWriter:
             self._post(MarkerNeeded())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._settled.wait(), self._timeout)
-        if not self._core.course.is_marker_written:
+        if not self._core.journal_state.is_marker_written:
             raise LogUnavailable("the step was rolled back: the journal could not be written")

@@ -8,12 +8,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.saga.handles import Handle
-from syncpoint.saga.objects import Objects
-from syncpoint.saga.options import SAGA_SECONDS_MAX, is_duration
-from syncpoint.saga.repeatable import refuse_what_cannot_be_repeated
-from syncpoint.saga.replay import Run
+from syncpoint.saga.objects import InstanceRegistry
+from syncpoint.saga.options import MAX_SAGA_SECONDS, is_duration
+from syncpoint.saga.repeatable import check_deterministic
+from syncpoint.saga.replay import FunctionRunner
 from syncpoint.saga.signature import RecordedFunction
 
 P = ParamSpec("P")
@@ -46,7 +46,7 @@ class SagaRunner(Protocol):
         """Wrap a handle for use in a thread without an event loop."""
 
 
-class Named(Generic[P, R, H]):
+class SagaInvocation(Generic[P, R, H]):
     """A saga function bound to a saga id. Starting it again returns the existing saga."""
 
     def __init__(
@@ -59,31 +59,32 @@ class Named(Generic[P, R, H]):
     ) -> None:
         self._saga = saga
         self._id = saga_id
-        self._home = runner
+        self._runner = runner
         self._detached = detached
 
-    def detached(self) -> Named[P, R, H]:
+    def detached(self) -> SagaInvocation[P, R, H]:
         """Return the same call as a detached child; see `SagaFunction.detached`."""
-        return Named(self._saga, self._id, self._home, detached=True)
+        return SagaInvocation(self._saga, self._id, self._runner, detached=True)
 
-    def with_id(self, saga_id: str) -> Named[P, R, H]:
+    def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Return the same call under this id; see `SagaFunction.with_id`."""
         invocation = self._saga.with_id(saga_id)
         return invocation.detached() if self._detached else invocation
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
-        start = self._bound(args, kwargs)
+        start = self._bind_start(args, kwargs)
 
         async def result() -> Any:
-            if running() is not None:
+            if active_transaction() is not None:
                 raise TransactionError(
-                    f"{self._saga.shown} would begin when this transaction has committed: use "
+                    f"{self._saga.display_name} would begin when this transaction has "
+                    "committed: use "
                     f"{self._saga.name}.start() here, and wait for its result outside"
                 )
             return await (await start()).result()
 
-        return result() if self._saga.is_coroutine else self._home.wait(result())  # type: ignore
+        return result() if self._saga.is_coroutine else self._runner.wait(result())  # type: ignore
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga without waiting for it to end.
@@ -94,22 +95,25 @@ class Named(Generic[P, R, H]):
         Raises:
             TransactionError: A saga with this id exists with different arguments.
         """
-        start = self._bound(args, kwargs)
+        start = self._bind_start(args, kwargs)
         if self._saga.is_coroutine:
             return start()  # type: ignore[return-value]
-        handle: H = self._home.blocking(self._home.wait(start()))
+        handle: H = self._runner.blocking(self._runner.wait(start()))
         return handle
 
-    def _bound(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
+    def _bind_start(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
         """Encode the arguments and return a function that starts the saga."""
-        if isinstance(asyncio_compat.running_loop(), Run):
+        if isinstance(asyncio_compat.running_loop(), FunctionRunner):
             raise ConfigurationError(
-                f"{self._saga.shown} was called by another saga function: start it in a step, with "
+                f"{self._saga.display_name} was called by another saga function: start it "
+                "in a step, with "
                 f"an id: {self._saga.name}.with_id(sagas.idempotency_key())"
             )
-        self._saga.refuse_if_replaced()
+        self._saga.check_not_replaced()
         arguments = self._saga.parameters.encode(args, kwargs)
-        return partial(self._home.start, self._saga, self._id, *arguments, detached=self._detached)
+        return partial(
+            self._runner.start, self._saga, self._id, *arguments, detached=self._detached
+        )
 
 
 class SagaFunction(RecordedFunction, Generic[P, R, H]):
@@ -120,25 +124,25 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     def __init__(
         self,
         function: Any,
-        instances: Objects,
+        instances: InstanceRegistry,
         runner: SagaRunner,
         name: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Raise `ConfigurationError` if the function or the timeout is invalid."""
         super().__init__(function, instances, name)
-        if timeout is not None and not is_duration(timeout, SAGA_SECONDS_MAX):
+        if timeout is not None and not is_duration(timeout, MAX_SAGA_SECONDS):
             raise ConfigurationError(
-                f"{self.shown}: timeout is {timeout!r}: give seconds above 0 and up to "
-                f"{SAGA_SECONDS_MAX:.0f}, or leave it out"
+                f"{self.display_name}: timeout is {timeout!r}: give seconds above 0 and up to "
+                f"{MAX_SAGA_SECONDS:.0f}, or leave it out"
             )
         self.timeout = timeout
-        refuse_what_cannot_be_repeated(self.function, self.shown)
-        self._home = runner
+        check_deterministic(self.function, self.display_name)
+        self._runner = runner
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga under a generated id and wait for its result."""
-        return Named(self, None, self._home)(*args, **kwargs)
+        return SagaInvocation(self, None, self._runner)(*args, **kwargs)
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga under a generated id, without waiting for it to end.
@@ -150,9 +154,9 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga's handle.
         """
-        return Named(self, None, self._home).start(*args, **kwargs)
+        return SagaInvocation(self, None, self._runner).start(*args, **kwargs)
 
-    def with_id(self, saga_id: str) -> Named[P, R, H]:
+    def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Bind the saga function to an id, under which the saga runs only once.
 
         Repeating the call with the same arguments returns the existing saga. The id stays reserved
@@ -169,9 +173,9 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         """
         if saga_id is None:
             raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")
-        return Named(self, saga_id, self._home)
+        return SagaInvocation(self, saga_id, self._runner)
 
-    def detached(self) -> Named[P, R, H]:
+    def detached(self) -> SagaInvocation[P, R, H]:
         """Start this saga from a step as a child that its parent never cancels or waits for.
 
         Outside a step this has no effect.
@@ -179,7 +183,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga function, to call, `start()` or give an id with `with_id()`.
         """
-        return Named(self, None, self._home, detached=True)
+        return SagaInvocation(self, None, self._runner, detached=True)
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> Self: ...
@@ -190,5 +194,5 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     ) -> SagaFunction[Q, R, H]: ...
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
-        self._reach_through(instance)
+        self._check_instance(instance)
         return self

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol, TypeVar
 
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 
 T = TypeVar("T", covariant=True)
 
@@ -29,7 +29,7 @@ class Handle(Protocol[T]):
                 and needs an operator. The result can be requested again later.
         """
 
-    async def status(self) -> State:
+    async def status(self) -> SagaState:
         """Read the saga's state from the log.
 
         Returns:
@@ -81,7 +81,7 @@ class BlockingHandle(Protocol[T]):
             TransactionError: The saga cannot continue in this process; see `Handle.result`.
         """
 
-    def status(self) -> State:
+    def status(self) -> SagaState:
         """Read the saga's state from the log.
 
         Returns:

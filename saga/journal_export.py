@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.base import PAGE
+from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart
-from syncpoint.saga.journals import ENTRIES_A_READ
+from syncpoint.saga.journals import ENTRIES_PER_READ
 
 FORMAT_VERSION = 1
 
@@ -32,11 +32,11 @@ class StoredJournal(msgspec.Struct, frozen=True, tag="saga"):
     entries: list[bytes]
 
 
-class _Header(msgspec.Struct, tag="syncpoint saga journals"):
+class _ExportHeader(msgspec.Struct, tag="syncpoint saga journals"):
     version: int
 
 
-class _Trailer(msgspec.Struct, tag="end"):
+class _ExportTrailer(msgspec.Struct, tag="end"):
     sagas: int
 
 
@@ -46,13 +46,13 @@ async def read_unfinished(
     """Yield the included unfinished journals, oldest first. Raises `LogUnavailable`."""
     after: RunId | None = None
     while True:
-        page = await journal.sagas(after, PAGE)
+        page = await journal.sagas(after, PAGE_SIZE)
         for start in filter(include, (run.start for run in page.runs)):
             entries: list[bytes] = []
             while True:
-                part = await journal.entries(start.run, len(entries), ENTRIES_A_READ)
+                part = await journal.entries(start.run, len(entries), ENTRIES_PER_READ)
                 entries += part
-                if len(part) < ENTRIES_A_READ:
+                if len(part) < ENTRIES_PER_READ:
                     break
             yield StoredJournal(start.saga, start.run, start.definition, start.body, entries)
         after = page.after
@@ -71,14 +71,14 @@ async def write_export(journals: AsyncIterable[StoredJournal], path: Path) -> in
     """
     count = 0
     try:
-        _refuse_to_overwrite(path)
+        _check_overwrite(path)
         with tempfile.TemporaryDirectory(dir=path.parent) as directory:
             with tempfile.NamedTemporaryFile(dir=directory, delete=False) as file:
-                file.write(_line(_Header(FORMAT_VERSION)))
+                file.write(_encode_line(_ExportHeader(FORMAT_VERSION)))
                 async for journal in journals:
-                    file.write(_line(journal))
+                    file.write(_encode_line(journal))
                     count += 1
-                file.write(_line(_Trailer(count)))
+                file.write(_encode_line(_ExportTrailer(count)))
             os.replace(file.name, path)
     except OSError as error:
         raise ConfigurationError(f"cannot write {path}: {error.strerror or error}") from error
@@ -92,16 +92,16 @@ async def read_export(path: Path) -> AsyncGenerator[StoredJournal, None]:
         ConfigurationError: The file is unreadable, incomplete, or not an export of this format.
     """
     fix = "create it with `syncpoint sagas export`"
-    decoder = msgspec.json.Decoder(StoredJournal | _Trailer)
+    decoder = msgspec.json.Decoder(StoredJournal | _ExportTrailer)
     count, trailer = 0, None
     try:
         with path.open("rb") as file:
-            version = msgspec.json.decode(file.readline(1024), type=_Header).version
+            version = msgspec.json.decode(file.readline(1024), type=_ExportHeader).version
             if version != FORMAT_VERSION:
                 raise ConfigurationError(f"{path} has export format {version}: upgrade Syncpoint")
             for line in filter(bytes.strip, file):
                 record = decoder.decode(line)
-                if isinstance(record, _Trailer):
+                if isinstance(record, _ExportTrailer):
                     trailer = record
                 else:
                     count += 1
@@ -110,21 +110,23 @@ async def read_export(path: Path) -> AsyncGenerator[StoredJournal, None]:
         raise ConfigurationError(f"cannot read {path}: {error.strerror}; {fix}") from error
     except (msgspec.MsgspecError, UnicodeError) as error:
         raise ConfigurationError(f"{path} is not an export of sagas ({error}): {fix}") from error
-    if trailer != _Trailer(count):
+    if trailer != _ExportTrailer(count):
         raise ConfigurationError(f"{path} is incomplete: {fix}")
 
 
-def _refuse_to_overwrite(path: Path) -> None:
+def _check_overwrite(path: Path) -> None:
     """Protect other files, such as the log itself, from a mistyped path."""
     if not path.exists():
         return
     if path.is_file():
         with path.open("rb") as file:
             first = file.readline(1024)
-        if not first or first.startswith(_line(_Header(FORMAT_VERSION)).partition(b",")[0]):
+        if not first or first.startswith(
+            _encode_line(_ExportHeader(FORMAT_VERSION)).partition(b",")[0]
+        ):
             return
     raise ConfigurationError(f"{path} exists and is not an export of sagas: choose another path")
 
 
-def _line(record: msgspec.Struct) -> bytes:
+def _encode_line(record: msgspec.Struct) -> bytes:
     return msgspec.json.encode(record) + b"\n"

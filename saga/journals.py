@@ -12,12 +12,12 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.saga import codec, envelopes
-from syncpoint.saga.course import Course
-from syncpoint.saga.intervening import Judgement
-from syncpoint.saga.model import Entry, Token
-from syncpoint.saga.service import Service
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.intervening import InterventionResult
+from syncpoint.saga.model import JournalEntry, WriterToken
+from syncpoint.saga.service import ServiceIdentity
 
-ENTRIES_A_READ = 500
+ENTRIES_PER_READ = 500
 
 
 async def find_run(journal: Journal, saga: str) -> SagaRun | None:
@@ -26,7 +26,7 @@ async def find_run(journal: Journal, saga: str) -> SagaRun | None:
     return run or purged
 
 
-async def find_own(journal: Journal, saga: str, service: str) -> SagaRun:
+async def resolve_saga_id(journal: Journal, saga: str, service: str) -> SagaRun:
     """Return the run, possibly purged, that a saga id refers to for the calling service.
 
     Ids are scoped by service. `service` is the caller's name, or empty. Another service's saga is
@@ -40,10 +40,12 @@ async def find_own(journal: Journal, saga: str, service: str) -> SagaRun:
     plain_id, _, suffix = saga.rpartition("@")
     run, owner = await find_run(journal, saga), ""
     if run is not None:
-        owner = _name_of(run)
+        owner = _get_service_name(run)
         if not service or owner in ("", service, suffix):
             return run
-    elif plain_id and (run := await find_run(journal, plain_id)) and _name_of(run) == suffix:
+    elif (
+        plain_id and (run := await find_run(journal, plain_id)) and _get_service_name(run) == suffix
+    ):
         return run
     if owner:
         message = (
@@ -53,12 +55,12 @@ async def find_own(journal: Journal, saga: str, service: str) -> SagaRun:
     raise NoSuchSaga(saga)
 
 
-def _name_of(run: SagaRun) -> str:
-    service = service_of(run)
+def _get_service_name(run: SagaRun) -> str:
+    service = get_service(run)
     return "" if service is None else service.name
 
 
-def service_of(run: SagaRun) -> Service | None:
+def get_service(run: SagaRun) -> ServiceIdentity | None:
     """Return the service that owns a saga, or None if that is unrecorded or unreadable."""
     if not run.start.body:
         return None
@@ -68,31 +70,31 @@ def service_of(run: SagaRun) -> Service | None:
         return None
 
 
-async def read_entries(journal: Journal, run: RunId, first: int = 0) -> list[Entry]:
+async def read_entries(journal: Journal, run: RunId, first: int = 0) -> list[JournalEntry]:
     """Read all entries from number `first` on.
 
     Raises:
         LogUnavailable: The log did not respond.
         ValueError: An entry is damaged or too new.
     """
-    entries: list[Entry] = []
+    entries: list[JournalEntry] = []
     while True:
-        page = await journal.entries(run, first + len(entries), ENTRIES_A_READ)
+        page = await journal.entries(run, first + len(entries), ENTRIES_PER_READ)
         for data in page:
-            entries.append(codec.decode(data, run=run, number=first + len(entries)))
-        if len(page) < ENTRIES_A_READ:
+            entries.append(codec.decode_entry(data, run=run, number=first + len(entries)))
+        if len(page) < ENTRIES_PER_READ:
             return entries
 
 
-async def read_outline(journal: Journal, run: RunId) -> envelopes.Outline:
+async def read_outline(journal: Journal, run: RunId) -> envelopes.JournalOutline:
     """Read the state of a saga without decoding its payloads.
 
     Raises:
         LogUnavailable: The log did not respond.
         ValueError: An entry is damaged.
     """
-    outlines: list[envelopes.Outline] = []
-    while page := await journal.entries(run, len(outlines), ENTRIES_A_READ):
+    outlines: list[envelopes.JournalOutline] = []
+    while page := await journal.entries(run, len(outlines), ENTRIES_PER_READ):
         for data in page:
             outlines.append(envelopes.outline_entry(data, run, len(outlines)))
     return envelopes.merge_outlines(outlines)
@@ -101,9 +103,9 @@ async def read_outline(journal: Journal, run: RunId) -> envelopes.Outline:
 async def intervene(
     journal: Journal,
     saga: str,
-    validate: Callable[[Course], Judgement],
+    validate: Callable[[SagaJournalState], InterventionResult],
     clock: Callable[[], int] = now_ms,
-) -> Judgement | None:
+) -> InterventionResult | None:
     """Validate an intervention and append its event. Return None if the saga does not exist.
 
     `validate` is called again if another entry is appended concurrently.
@@ -115,12 +117,12 @@ async def intervene(
         if is_encoded(run.start.body):  # an event must not be appended in plain text
             raise PayloadCodecError(f"saga {saga} {NOT_DECODED}")
         entries = await read_entries(journal, run.start.run)
-        result = validate(Course.read(entries))
+        result = validate(SagaJournalState.from_entries(entries))
         if result.event is None:
             return result
         number = len(entries)
-        entry = Entry(Token(secrets.token_hex(8)), clock(), (result.event,))
-        data = codec.encode(entry, run=run.start.run, number=number)
+        entry = JournalEntry(WriterToken(secrets.token_hex(8)), clock(), (result.event,))
+        data = codec.encode_entry(entry, run=run.start.run, number=number)
         if await journal.append(run.start.run, number, data) == data:
             return result
     return None

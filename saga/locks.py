@@ -11,12 +11,12 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LockLost
 from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.log.base import LASTING_MS, PAGE, Log
+from syncpoint.coordinator.log.base import PAGE_SIZE, PERMANENT_TIMEOUT_MS, Log
 from syncpoint.coordinator.model import LOCKS, HeldLock, RunId
-from syncpoint.saga.working import coordinator_here
+from syncpoint.saga.working import current_coordinator
 
 
 class SagaLock(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class SagaLock(msgspec.Struct, frozen=True):
     @property
     def coordinator(self) -> Any:
         """The coordinator of the running step."""
-        return coordinator_here()
+        return current_coordinator()
 
     def lose(self, name: str, reason: str) -> LockLost:
         """Create the error for a lock that turned out to have another holder.
@@ -57,37 +57,41 @@ class SagaLock(msgspec.Struct, frozen=True):
         return LockLost(name, reason)
 
 
-async def take(engine: Engine, run: RunId, names: Sequence[str], wait: float) -> SagaLock:
+async def acquire_locks(
+    engine: TransactionEngine, run: RunId, names: Sequence[str], wait: float
+) -> SagaLock:
     """Acquire locks for a run, which may already hold them. Raises `LockTimeout`."""
     deadline, held, new = engine.loop.time() + wait, [], []
     try:
         for name in rules.check_names(names):
-            acquisition = taking.Taking(engine, name, rules.holder_of(run), LASTING_MS)
-            holder = await acquisition.take(deadline)
+            acquisition = taking.LockAcquisition(
+                engine, name, rules.run_to_holder(run), PERMANENT_TIMEOUT_MS
+            )
+            holder = await acquisition.acquire(deadline)
             held.append(HeldLock(name, holder.transaction))
             if acquisition.is_new:
                 new.append((name, holder))
     except BaseException:
         for name, holder in new:
-            taking.in_background(taking.release(engine, name, holder))
+            taking.run_in_background(taking.release(engine, name, holder))
         raise
     return SagaLock(tuple(held))
 
 
-async def free_what_ended_sagas_held(log: Log) -> bool:
+async def release_ended_saga_locks(log: Log) -> bool:
     """Release the locks of ended sagas, so that the log may purge their names.
 
     Returns True if any saga, ended or not, held a lock.
     """
     after, is_used = "", False
     while True:
-        page = await log.attempts(LOCKS, after, PAGE)
+        page = await log.attempts(LOCKS, after, PAGE_SIZE)
         for name, held in page.items():
-            run = rules.run_of(held.member)
+            run = rules.holder_to_run(held.member)
             if run is not None and held.timeout_ms:
                 is_used = True
-                if not await taking.goes_on(log, run):
-                    await taking.give_back(log, name, held)
-        if len(page) < PAGE:
+                if not await taking.is_saga_unfinished(log, run):
+                    await taking.try_release(log, name, held)
+        if len(page) < PAGE_SIZE:
             return is_used
         after = list(page)[-1]

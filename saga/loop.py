@@ -22,65 +22,65 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.saga.beginning import in_the_order_given
-from syncpoint.saga.dialogue import Abandoned, Asked, SleepAsked
+from syncpoint.saga.beginning import get_as_completed_batch
+from syncpoint.saga.dialogue import AbandonCommand, SagaCommand, TimerCommand
 from syncpoint.saga.model import StepId
 
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
-_Body: TypeAlias = Generator[Any, None, _T] | Coroutine[Any, Any, _T]
+_TaskBody: TypeAlias = Generator[Any, None, _T] | Coroutine[Any, Any, _T]
 
-CALLBACKS_MAX = 1_000_000
+MAX_CALLBACKS = 1_000_000
 """After this many callbacks in one activation, seconds of CPU time, it counts as a busy loop."""
-SLEEP_SECONDS_MAX = 1e10
+MAX_SLEEP_SECONDS = 1e10
 """Three centuries. It replaces `math.inf`, which cannot be converted to milliseconds."""
-TASKS_LOOKED_THROUGH = 64
-ROUNDS_MAX = 64
+MIN_PRUNE_THRESHOLD = 64
+MAX_CLOSE_ROUNDS = 64
 """How often a dropped function may start more work in its `finally` blocks."""
 
 
-class Loop(asyncio_compat.TimerAwareLoop):
+class DeterministicLoop(asyncio_compat.TimerAwareLoop):
     """The event loop of the saga function `name`. `seed` is the same at every replay of a run."""
 
     def __init__(self, name: str, seed: int) -> None:
         self.saga_function = name
         """The function's name. Coordinators look this attribute up, to reject transactions here."""
-        self.asked: list[Asked] = []
+        self.commands: list[SagaCommand] = []
         """The commands issued since the driver last took the list."""
         self.clock_ms = 0
         """The time of the last response, in milliseconds since the epoch."""
-        self.is_held = False
+        self.is_paused = False
         """While set, no ready callback runs."""
         self.is_dropped = False
-        self.reached_out = ""
+        self.io_violation = ""
         """Describes the first I/O attempted outside a step; set by `io_detection`."""
         self._ready: deque[asyncio.Handle] = deque()
-        self._sleeping: dict[StepId, _Sleep] = {}
-        self._sleeps = 0
-        self._tasks: list[_Task[Any]] = []
-        self._tasks_most = TASKS_LOOKED_THROUGH
+        self._timers: dict[StepId, _DurableTimer] = {}
+        self._timer_count = 0
+        self._tasks: list[_DeterministicTask[Any]] = []
+        self._prune_threshold = MIN_PRUNE_THRESHOLD
         self._seed = seed
-        self._begun = 0
-        self._early: dict[int, _Task[Any]] = {}
-        self._broken: BaseException | None = None
+        self._task_count = 0
+        self._precreated: dict[int, _DeterministicTask[Any]] = {}
+        self._callback_error: BaseException | None = None
 
     def __repr__(self) -> str:
         return f"<Loop of {self.saga_function}>"
 
     # Used by the driver.
 
-    def run_until_all_wait(self) -> None:
+    def run_until_blocked(self) -> None:
         """Run callbacks until none is ready. Another event loop in this thread is suspended
         meanwhile.
 
         Raises:
             ConfigurationError: The tasks never block.
         """
-        outer, hooks = _stand_still_for(self), sys.get_asyncgen_hooks()
+        outer, hooks = _enter_loop(self), sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(None, None)  # the outer loop must not end this function's generators
-        ready, remaining = self._ready, CALLBACKS_MAX
+        ready, remaining = self._ready, MAX_CALLBACKS
         try:
-            while ready and not self.is_held:
+            while ready and not self.is_paused:
                 handle = ready.popleft()
                 if not handle.cancelled():
                     asyncio_compat.run_handle(handle)
@@ -92,15 +92,15 @@ class Loop(asyncio_compat.TimerAwareLoop):
                     )
         finally:
             sys.set_asyncgen_hooks(*hooks)
-            _go_on(outer)
+            _restore_loop(outer)
 
-    def go_on_first(self) -> None:
+    def prioritize_last_ready(self) -> None:
         """Move the callback that became ready last to the front of the queue."""
         self._ready.rotate(1)
 
-    def wake(self, sleep: StepId, *, is_early: bool = False) -> bool:
+    def fire_timer(self, sleep: StepId, *, is_early: bool = False) -> bool:
         """Fire a timer and, unless `is_early`, advance the clock to it; False if it is not set."""
-        timer = self._sleeping.pop(sleep, None)
+        timer = self._timers.pop(sleep, None)
         if timer is None:
             return False
         if not is_early:
@@ -109,19 +109,19 @@ class Loop(asyncio_compat.TimerAwareLoop):
         return True
 
     @property
-    def is_asleep(self) -> bool:
+    def has_timers(self) -> bool:
         """True if a timer is pending."""
-        return bool(self._sleeping)
+        return bool(self._timers)
 
-    def unheard(self) -> BaseException | None:
+    def unretrieved_exception(self) -> BaseException | None:
         """Return an exception that no code has retrieved, such as that of an unawaited task."""
         for task in self._tasks:
             if task.done() and asyncio_compat.has_unretrieved_exception(task):
                 return task.exception()
-        return self._broken
+        return self._callback_error
 
     @property
-    def has_given_up(self) -> bool:
+    def has_failed_task(self) -> bool:
         """True if a task was cancelled or has failed; it may hold calls that it never awaited."""
         ended = [task for task in self._tasks if task.done()]
         return any(task.cancelled() or task.exception() for task in ended)
@@ -133,9 +133,9 @@ class Loop(asyncio_compat.TimerAwareLoop):
         there are discarded.
         """
         self.is_dropped = True
-        outer = _stand_still_for(self)
+        outer = _enter_loop(self)
         try:
-            for _ in range(ROUNDS_MAX):
+            for _ in range(MAX_CLOSE_ROUNDS):
                 remaining = [task for task in self._tasks if not task.done()]
                 if not remaining:
                     break
@@ -148,10 +148,10 @@ class Loop(asyncio_compat.TimerAwareLoop):
                 for _ in range(len(self._ready)):
                     asyncio_compat.run_handle(self._ready.popleft())
         finally:
-            _go_on(outer)
+            _restore_loop(outer)
         for task in self._tasks:
             asyncio_compat.suppress_unretrieved_exception(task)
-        for collection in (self._tasks, self._ready, self._sleeping, self.asked):
+        for collection in (self._tasks, self._ready, self._timers, self.commands):
             collection.clear()
 
     # The event loop interface.
@@ -176,7 +176,7 @@ class Loop(asyncio_compat.TimerAwareLoop):
         *args: *_Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        return self._sleep(self.time() + delay, delay, callback, args, context)
+        return self._start_timer(self.time() + delay, delay, callback, args, context)
 
     def call_at(
         self,
@@ -185,64 +185,70 @@ class Loop(asyncio_compat.TimerAwareLoop):
         *args: *_Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        return self._sleep(when, when - self.time(), callback, args, context)
+        return self._start_timer(when, when - self.time(), callback, args, context)
 
-    def _sleep(
+    def _start_timer(
         self,
         when: float,
         seconds: float,
         callback: Callable[..., object],
         args: tuple[Any, ...],
         context: Context | None,
-    ) -> _Sleep:
+    ) -> _DurableTimer:
         if math.isnan(seconds):
             raise ValueError(f"{self.saga_function} sleeps for NaN seconds")
-        seconds = min(max(seconds, 0.0), SLEEP_SECONDS_MAX)
-        timer = _Sleep(when, callback, args, self, context)
-        timer.id = StepId(f"sleep:{self._sleeps}")
-        self._sleeps += 1
-        self._sleeping[timer.id] = timer
+        seconds = min(max(seconds, 0.0), MAX_SLEEP_SECONDS)
+        timer = _DurableTimer(when, callback, args, self, context)
+        timer.id = StepId(f"sleep:{self._timer_count}")
+        self._timer_count += 1
+        self._timers[timer.id] = timer
         is_sleep = asyncio_compat.is_sleep_callback(callback)
-        self.asked.append(SleepAsked(timer.id, seconds, "sleep" if is_sleep else "timeout"))
+        self.commands.append(TimerCommand(timer.id, seconds, "sleep" if is_sleep else "timeout"))
         return timer
 
     def on_timer_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        assert isinstance(handle, _Sleep)
-        if self._sleeping.pop(handle.id, None) is not None:
-            self.asked.append(Abandoned(handle.id))
+        assert isinstance(handle, _DurableTimer)
+        if self._timers.pop(handle.id, None) is not None:
+            self.commands.append(AbandonCommand(handle.id))
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
     def create_task(
-        self, coro: _Body[_T], *, name: str | None = None, **options: Any
+        self, coro: _TaskBody[_T], *, name: str | None = None, **options: Any
     ) -> asyncio.Task[_T]:
-        existing = self._early.pop(id(coro), None)
+        existing = self._precreated.pop(id(coro), None)
         if existing is not None:
             return existing
-        batch = in_the_order_given(coro, self.saga_function)
+        batch = get_as_completed_batch(coro, self.saga_function)
         if not batch:
-            return self._begin(coro, name, options)
-        self._early = {id(coroutine): self._begin(coroutine, None, {}) for coroutine in batch}
-        return self._early.pop(id(coro))
+            return self._create_task(coro, name, options)
+        self._precreated = {
+            id(coroutine): self._create_task(coroutine, None, {}) for coroutine in batch
+        }
+        return self._precreated.pop(id(coro))
 
-    def _begin(self, coroutine: _Body[_T], name: str | None, options: dict[str, Any]) -> _Task[_T]:
-        self._begun += 1
-        number = self._seed + self._begun
-        task: _Task[_T] = _Task(coroutine, number, loop=self, name=name, **options)
+    def _create_task(
+        self, coroutine: _TaskBody[_T], name: str | None, options: dict[str, Any]
+    ) -> _DeterministicTask[_T]:
+        self._task_count += 1
+        number = self._seed + self._task_count
+        task: _DeterministicTask[_T] = _DeterministicTask(
+            coroutine, number, loop=self, name=name, **options
+        )
         self._tasks.append(task)
-        if len(self._tasks) > self._tasks_most:
+        if len(self._tasks) > self._prune_threshold:
             self._tasks = [
                 kept
                 for kept in self._tasks
                 if not kept.done() or asyncio_compat.has_unretrieved_exception(kept)
             ]
-            self._tasks_most = 2 * len(self._tasks) + TASKS_LOOKED_THROUGH
+            self._prune_threshold = 2 * len(self._tasks) + MIN_PRUNE_THRESHOLD
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Store the first exception from a callback or an unretrieved future."""
-        self._broken = self._broken or context.get("exception")
+        self._callback_error = self._callback_error or context.get("exception")
 
     def get_task_factory(self) -> None:
         return None
@@ -272,20 +278,20 @@ def verify_asyncio() -> None:
         for result in asyncio.as_completed([*reversed(coroutines.values())]):
             await result
 
-    loop = Loop("verify_asyncio", 0)  # type: ignore[abstract]
+    loop = DeterministicLoop("verify_asyncio", 0)  # type: ignore[abstract]
     loop.create_task(start_all())
-    loop.run_until_all_wait()
+    loop.run_until_blocked()
     loop.drop()
     is_ordered = started == [*reversed(range(count))]
     asyncio_compat.require({"the way asyncio.as_completed creates tasks": is_ordered})
 
 
-class _Sleep(asyncio.TimerHandle):
+class _DurableTimer(asyncio.TimerHandle):
     __slots__ = ("id",)
     id: StepId
 
 
-class _Task(asyncio.Task[_T]):
+class _DeterministicTask(asyncio.Task[_T]):
     """A task whose position in a set is the same at every replay.
 
     `asyncio.wait` and `TaskGroup` iterate over sets of tasks, and the default hash is a memory
@@ -303,10 +309,10 @@ class _Task(asyncio.Task[_T]):
         return self._number
 
 
-_Outer: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
+_OuterLoop: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 
 
-def _stand_still_for(loop: Loop) -> _Outer:
+def _enter_loop(loop: DeterministicLoop) -> _OuterLoop:
     """Make `loop` this thread's running loop, and return the previous state for `_restore_loop`.
 
     Since Python 3.14 a thread has one current task across all loops, so the outer task is left with
@@ -320,7 +326,7 @@ def _stand_still_for(loop: Loop) -> _Outer:
     return outer, task
 
 
-def _go_on(previous: _Outer) -> None:
+def _restore_loop(previous: _OuterLoop) -> None:
     outer, task = previous
     asyncio_compat.set_running_loop(outer)
     if outer is not None and task is not None:
@@ -329,7 +335,7 @@ def _go_on(previous: _Outer) -> None:
 
 def _close(coroutine: Any) -> None:
     """Close a coroutine, even if it awaits again in its `finally` blocks."""
-    for _ in range(ROUNDS_MAX):
+    for _ in range(MAX_CLOSE_ROUNDS):
         try:
             coroutine.close()
         except RuntimeError:  # it waits again: coroutine ignored GeneratorExit
@@ -339,8 +345,8 @@ def _close(coroutine: Any) -> None:
         return
 
 
-def _refusing(method: str) -> Callable[..., NoReturn]:
-    def refuse(self: Loop, *args: object, **options: object) -> NoReturn:
+def _forbidden_method(method: str) -> Callable[..., NoReturn]:
+    def refuse(self: DeterministicLoop, *args: object, **options: object) -> NoReturn:
         raise ConfigurationError(
             f"{self.saga_function} called {method}() of its event loop: this belongs in a step. A "
             "saga function runs again after a crash, so it only calls steps; connections, "
@@ -351,5 +357,5 @@ def _refusing(method: str) -> Callable[..., NoReturn]:
 
 
 for _verb in dir(asyncio.AbstractEventLoop):
-    if not _verb.startswith("_") and _verb not in vars(Loop):
-        setattr(Loop, _verb, _refusing(_verb))
+    if not _verb.startswith("_") and _verb not in vars(DeterministicLoop):
+        setattr(DeterministicLoop, _verb, _forbidden_method(_verb))

@@ -21,21 +21,21 @@ For a step it consists of the name, the digest of the arguments and the number o
 calls.
 """
 
-SentId = tuple[str, str]
+SentEventId = tuple[str, str]
 """Identifies an external event within a run, by name and key."""
 
-Token = NewType("Token", str)
+WriterToken = NewType("WriterToken", str)
 """Sixteen random hexadecimal digits that identify a writer: one takeover or one operator action."""
 
 
-class Operation(StrEnum):
+class OperationKind(StrEnum):
     """A step's forward action or its compensation. Each has its own key, barrier row or claim."""
 
     STEP = "step"
     COMPENSATION = "compensation"
 
 
-class Manner(StrEnum):
+class StepMode(StrEnum):
     """The mechanism that protects a step and its compensation against duplicate execution."""
 
     PLAIN = "plain"
@@ -46,7 +46,7 @@ class Manner(StrEnum):
     """Exactly once: the decision of its global transaction records that it took effect."""
 
 
-class Kind(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StepPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The options of a step that the state machine needs, as recorded in the journal.
 
     Attributes:
@@ -56,7 +56,7 @@ class Kind(msgspec.Struct, frozen=True, array_like=True, gc=False):
         resource: The participant that holds the row of a barrier step.
     """
 
-    manner: Manner = Manner.PLAIN
+    mode: StepMode = StepMode.PLAIN
     compensatable: bool = False
     pivot: bool = False
     retriable: bool = False
@@ -66,7 +66,7 @@ class Kind(msgspec.Struct, frozen=True, array_like=True, gc=False):
     resource: str = ""
 
 
-class State(StrEnum):
+class SagaState(StrEnum):
     """The state of a saga. The states follow those of MicroProfile LRA."""
 
     RUNNING = "RUNNING"
@@ -79,7 +79,7 @@ class State(StrEnum):
 # Step outcomes, as delivered to the saga function and stored in the journal.
 
 
-class Result(msgspec.Struct, frozen=True, array_like=True, tag="result", gc=False):
+class StepResult(msgspec.Struct, frozen=True, array_like=True, tag="result", gc=False):
     """The encoded return value of a successful step."""
 
     value: bytes
@@ -101,14 +101,14 @@ class StepFailure(msgspec.Struct, frozen=True, array_like=True, tag="failure", g
     message: str
 
 
-class GivenUp(msgspec.Struct, frozen=True, array_like=True, tag="given up", gc=False):
+class StepAbandoned(msgspec.Struct, frozen=True, array_like=True, tag="given up", gc=False):
     """The task that awaited the step was cancelled. The step has already been compensated."""
 
 
-StepAnswer = Result | DeclaredError | StepFailure | GivenUp
+StepOutcome = StepResult | DeclaredError | StepFailure | StepAbandoned
 
 
-class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CompensationCause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The exception that caused a saga to be compensated, as class name and message.
 
     For a declared error, `step` names a step that declares it and `value` is the encoded exception,
@@ -136,13 +136,13 @@ class ContextValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 # Required events: a process must understand all of them to continue a saga.
 
 
-class Owner(msgspec.Struct, frozen=True, array_like=True, tag="owner", gc=False):
+class OwnerChanged(msgspec.Struct, frozen=True, array_like=True, tag="owner", gc=False):
     """The entry's writer has taken over the saga. A previous owner that reads this stops."""
 
     member: MemberId
 
 
-class Started(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=False):
+class StepStarted(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=False):
     """Recorded before the step can have any effect.
 
     Attributes:
@@ -153,12 +153,12 @@ class Started(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=Fa
     step: StepId
     name: str
     arguments: bytes
-    kind: Kind
+    kind: StepPolicy
     attempt: TransactionId | None = None
     context: bytes = b""
 
 
-class Retried(msgspec.Struct, frozen=True, array_like=True, tag="retried", gc=False):
+class AttemptRetried(msgspec.Struct, frozen=True, array_like=True, tag="retried", gc=False):
     """Names the next transaction of a transactional step or of its compensation.
 
     The previous one can no longer commit: its abort was recorded, or was rejected because it is
@@ -166,11 +166,11 @@ class Retried(msgspec.Struct, frozen=True, array_like=True, tag="retried", gc=Fa
     """
 
     step: StepId
-    operation: Operation
+    operation: OperationKind
     attempt: TransactionId | None = None
 
 
-class Failed(msgspec.Struct, frozen=True, array_like=True, tag="failed", gc=False):
+class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", gc=False):
     """An attempt of a step or of its compensation raised an exception.
 
     `counts` is False for an outage of the log or of a resource, which does not use up an attempt. A
@@ -179,20 +179,20 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="failed", gc=Fals
     """
 
     step: StepId
-    operation: Operation
+    operation: OperationKind
     failure: StepFailure | DeclaredError
     counts: bool = True
 
 
-class Ended(msgspec.Struct, frozen=True, array_like=True, tag="ended", gc=False):
+class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="ended", gc=False):
     """A step's outcome, at the position and time at which the saga function received it."""
 
     step: StepId
-    answer: StepAnswer
+    outcome: StepOutcome
     clock_ms: int
 
 
-class Timer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TimerSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A timer of a saga function. `kind` is "sleep" or "timeout"."""
 
     kind: str
@@ -209,11 +209,11 @@ class TimerOrigin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     turn: int
-    timer: Timer
+    timer: TimerSpec
     rank: int
 
 
-class Slept(msgspec.Struct, frozen=True, array_like=True, tag="slept", gc=False):
+class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="slept", gc=False):
     """A timer fired, at this position among the saga function's responses.
 
     Releases up to 0.2.0 write no `origin` and identify the timer by `sleep`, its position.
@@ -224,7 +224,7 @@ class Slept(msgspec.Struct, frozen=True, array_like=True, tag="slept", gc=False)
     origin: TimerOrigin | None = None
 
 
-class Version(msgspec.Struct, frozen=True, array_like=True, tag="version", gc=False):
+class VersionChosen(msgspec.Struct, frozen=True, array_like=True, tag="version", gc=False):
     """The saga function called `sagas.version` and received this number."""
 
     key: StepId
@@ -232,19 +232,19 @@ class Version(msgspec.Struct, frozen=True, array_like=True, tag="version", gc=Fa
     number: int
 
 
-class Awaited(msgspec.Struct, frozen=True, array_like=True, tag="awaited", gc=False):
+class EventAwaited(msgspec.Struct, frozen=True, array_like=True, tag="awaited", gc=False):
     """The saga function waits for the named event. `schema` is the JSON schema of its value."""
 
     event: StepId
     name: str
-    shape: bytes = b""
+    schema: bytes = b""
 
 
-class Received(msgspec.Struct, frozen=True, array_like=True, tag="received", gc=False):
+class EventReceived(msgspec.Struct, frozen=True, array_like=True, tag="received", gc=False):
     """The saga function received the event `sent`, at this position among its responses."""
 
     event: StepId
-    sent: SentId
+    sent: SentEventId
     clock_ms: int
 
 
@@ -255,14 +255,14 @@ class CancelRequested(msgspec.Struct, frozen=True, array_like=True, tag="cancel"
     reason: str
 
 
-class Resumed(msgspec.Struct, frozen=True, array_like=True, tag="resumed", gc=False):
+class SagaResumed(msgspec.Struct, frozen=True, array_like=True, tag="resumed", gc=False):
     """An operator resumed the parked saga function or parked compensations."""
 
     by: str
     reason: str
 
 
-class Skipped(msgspec.Struct, frozen=True, array_like=True, tag="skipped", gc=False):
+class CompensationSkipped(msgspec.Struct, frozen=True, array_like=True, tag="skipped", gc=False):
     """An operator decided that the saga must no longer wait for this step's compensation."""
 
     step: StepId
@@ -270,7 +270,7 @@ class Skipped(msgspec.Struct, frozen=True, array_like=True, tag="skipped", gc=Fa
     reason: str
 
 
-class Parked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=False):
+class SagaParked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=False):
     """The saga needs an operator. `step` is set if that step's compensation failed too often."""
 
     reason: str
@@ -281,10 +281,10 @@ class FormatMarker(msgspec.Struct, frozen=True, array_like=True, tag="format 2",
     """Stops releases up to 0.2.0, which would continue this saga wrongly: they cannot read it."""
 
 
-class Compensating(msgspec.Struct, frozen=True, array_like=True, tag="compensating", gc=False):
+class SagaCompensating(msgspec.Struct, frozen=True, array_like=True, tag="compensating", gc=False):
     """Compensation has started. The saga function is never run again."""
 
-    cause: Cause
+    cause: CompensationCause
 
 
 class CompensationStarted(
@@ -300,7 +300,7 @@ class CompensationStarted(
     step: StepId
     result: bytes | None
     attempt: TransactionId | None = None
-    answer: StepAnswer | None = None
+    outcome: StepOutcome | None = None
 
 
 class CompensationEnded(
@@ -312,7 +312,7 @@ class CompensationEnded(
     needed: bool = True
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag="done", gc=False):
+class SagaFinished(msgspec.Struct, frozen=True, array_like=True, tag="done", gc=False):
     """The last event of a saga, and the only one that is reported to its caller.
 
     Attributes:
@@ -321,16 +321,16 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="done", gc=False):
         skipped: The compensations that are missing from a saga that failed to compensate.
     """
 
-    state: State
+    state: SagaState
     result: bytes = b""
-    cause: Cause | None = None
-    skipped: tuple[Skipped, ...] = ()
+    cause: CompensationCause | None = None
+    skipped: tuple[CompensationSkipped, ...] = ()
 
 
 # Optional events: a release that does not know one skips it; see `decode_entry`.
 
 
-class Sent(msgspec.Struct, frozen=True, array_like=True, tag="sent", gc=False):
+class EventSent(msgspec.Struct, frozen=True, array_like=True, tag="sent", gc=False):
     """An external event was sent to the saga. It is recorded once per name and key."""
 
     name: str
@@ -339,32 +339,32 @@ class Sent(msgspec.Struct, frozen=True, array_like=True, tag="sent", gc=False):
     by: str = ""
 
     @property
-    def id(self) -> SentId:
+    def id(self) -> SentEventId:
         """The identifier of this event among all that were sent to the saga."""
         return self.name, self.key
 
 
-class SetAside(msgspec.Struct, frozen=True, array_like=True, tag="set aside", gc=False):
+class EventRejected(msgspec.Struct, frozen=True, array_like=True, tag="set aside", gc=False):
     """The saga function could not decode this event, and waits for the next one."""
 
-    sent: SentId
-    why: str
+    sent: SentEventId
+    reason: str
 
 
-class Validated(msgspec.Struct, frozen=True, array_like=True, tag="validated", gc=False):
+class EventValidated(msgspec.Struct, frozen=True, array_like=True, tag="validated", gc=False):
     """The value that the saga function got after validating an event that was sent as input."""
 
-    sent: SentId
+    sent: SentEventId
     value: bytes
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True, tag="progress", gc=False):
+class ProgressReported(msgspec.Struct, frozen=True, array_like=True, tag="progress", gc=False):
     """The value that the saga function passed to `sagas.progress`, as JSON."""
 
     value: bytes
 
 
-class Resting(msgspec.Struct, frozen=True, array_like=True, tag="resting", gc=False):
+class SagaIdle(msgspec.Struct, frozen=True, array_like=True, tag="resting", gc=False):
     """No step is running: the saga function waits for `events`, or until `until_ms` if that is set.
 
     It is shown to operators, and `TimerTracker` checks firings without an origin against it.
@@ -378,7 +378,7 @@ class TimersSet(msgspec.Struct, frozen=True, array_like=True, tag="timers", gc=F
     """The timers that the saga function set in one activation, in order; see `TimerTracker`."""
 
     turn: int
-    timers: tuple[Timer, ...]
+    timers: tuple[TimerSpec, ...]
 
 
 class ChildStart(StrEnum):
@@ -391,7 +391,7 @@ class ChildStart(StrEnum):
     """With the commit of a transaction that its step opened."""
 
 
-class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ParentLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The saga and the step that started a child saga; part of the child's start record."""
 
     saga: str
@@ -431,44 +431,56 @@ class ChildEnded(msgspec.Struct, frozen=True, array_like=True, tag="child ended"
 
     step: StepId
     saga: str
-    skipped: tuple[Skipped, ...] = ()
+    skipped: tuple[CompensationSkipped, ...] = ()
 
 
 ChildRecord = ChildLinked | ChildBlocked | ChildEnded
 
-Remark = ChildRecord | TimersSet | Sent | SetAside | Validated | Progress | Resting
+OptionalEvent = (
+    ChildRecord
+    | TimersSet
+    | EventSent
+    | EventRejected
+    | EventValidated
+    | ProgressReported
+    | SagaIdle
+)
 
-Fact = (
-    Owner
-    | Started
-    | Retried
-    | Failed
-    | Ended
-    | Slept
-    | Version
-    | Awaited
-    | Received
+RequiredEvent = (
+    OwnerChanged
+    | StepStarted
+    | AttemptRetried
+    | AttemptFailed
+    | StepEnded
+    | TimerFired
+    | VersionChosen
+    | EventAwaited
+    | EventReceived
     | CancelRequested
-    | Resumed
-    | Skipped
-    | Parked
+    | SagaResumed
+    | CompensationSkipped
+    | SagaParked
     | FormatMarker
-    | Compensating
+    | SagaCompensating
     | CompensationStarted
     | CompensationEnded
-    | Done
+    | SagaFinished
 )
 """The events that a process must understand to continue a saga."""
 
-JournalEvent = Fact | Remark
+JournalEvent = RequiredEvent | OptionalEvent
 
 
-class Entry(msgspec.Struct, frozen=True):
+class JournalEntry(msgspec.Struct, frozen=True):
     """One append to the journal: the events that its writer had buffered, in order.
 
     A writer recognizes its own entries by `token`. `clock_ms` is the writer's clock.
     """
 
-    token: Token
+    token: WriterToken
     clock_ms: int
     events: tuple[JournalEvent, ...]
+
+
+# Aliases for the names of earlier releases.
+State = SagaState

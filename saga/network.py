@@ -11,18 +11,18 @@ import errno
 import socket
 import ssl
 
-from syncpoint.coordinator.transaction.decorator import causes
+from syncpoint.coordinator.transaction.decorator import walk_causes
 
-_NUMBERS = {
+_ERRNOS = {
     getattr(errno, name)
     for name in ("ENETDOWN", "ENETUNREACH", "EHOSTDOWN", "EHOSTUNREACH", "ENETRESET")
     if hasattr(errno, name)
 }
-_CLASSES = (
+_ERROR_CLASSES = (
     *(ConnectionError, TimeoutError, socket.gaierror, asyncio.IncompleteReadError),
     *(ssl.SSLEOFError, ssl.SSLZeroReturnError),
 )
-_NAMES = {
+_ERROR_CLASS_NAMES = {
     "TransportError",  # httpx
     "ClientConnectionError",  # aiohttp
     "ClientPayloadError",
@@ -34,25 +34,25 @@ _NAMES = {
     "APIConnectionError",  # clients of payment providers
     "OperationalError",  # databases
 }
-_STATUSES = {408, 425, 429, 502, 503, 504}
+_RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
 """HTTP statuses that indicate a temporary condition."""
 
 
-def is_of_the_network(error: BaseException) -> bool:
+def is_network_error(error: BaseException) -> bool:
     """Return whether the error, or one of its causes, is a transient network error."""
-    return any(map(_is_one, causes(error)))
+    return any(map(_matches, walk_causes(error)))
 
 
-def _is_one(error: BaseException) -> bool:
-    if isinstance(error, _CLASSES) or (isinstance(error, OSError) and error.errno in _NUMBERS):
+def _matches(error: BaseException) -> bool:
+    if isinstance(error, _ERROR_CLASSES) or (isinstance(error, OSError) and error.errno in _ERRNOS):
         return True
     classes = type(error).__mro__
-    if any(cls.__name__ in _NAMES and cls.__module__ != "sqlite3" for cls in classes):
+    if any(cls.__name__ in _ERROR_CLASS_NAMES and cls.__module__ != "sqlite3" for cls in classes):
         return True
-    return _status(error) in _STATUSES
+    return _get_http_status(error) in _RETRYABLE_STATUSES
 
 
-def _status(error: BaseException) -> object:
+def _get_http_status(error: BaseException) -> object:
     """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
     response = getattr(error, "response", error)
     for name in ("status_code", "status", "code"):

@@ -8,17 +8,17 @@ from collections.abc import Mapping
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.saga import codec
-from syncpoint.saga.course import Course
-from syncpoint.saga.model import Entry, Owner, Token
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.model import JournalEntry, OwnerChanged, WriterToken
 from syncpoint.saga.signature import RecordedFunction
 
 
-def explain_newer_step(state: Course, steps: Mapping[str, RecordedFunction]) -> str:
+def explain_newer_step(state: SagaJournalState, steps: Mapping[str, RecordedFunction]) -> str:
     """Return why this code cannot call or replay a recorded step, or an empty string.
 
     Without this check, a replay would park the saga because the step's digest differs.
     """
-    remaining = {step.id for step in state.left()}
+    remaining = {step.id for step in state.steps_to_undo()}
     for step in state.steps.values():
         definition = steps.get(step.started.name)
         may_be_called = step.id in remaining and (
@@ -35,12 +35,12 @@ def explain_newer_step(state: Course, steps: Mapping[str, RecordedFunction]) -> 
     return ""
 
 
-async def give_up_ownership(journal: Journal, run: RunId, number: int, clock_ms: int) -> bool:
+async def release_ownership(journal: Journal, run: RunId, number: int, clock_ms: int) -> bool:
     """Record in entry `number` that no worker owns the saga, so that another one takes it over.
 
     Returns:
         False if another entry has that number.
     """
-    entry = Entry(Token(secrets.token_hex(8)), clock_ms, (Owner(MemberId("")),))
-    data = codec.encode(entry, run=run, number=number)
+    entry = JournalEntry(WriterToken(secrets.token_hex(8)), clock_ms, (OwnerChanged(MemberId("")),))
+    data = codec.encode_entry(entry, run=run, number=number)
     return await journal.append(run, number, data) == data

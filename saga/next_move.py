@@ -9,22 +9,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import StrEnum
 
-from syncpoint.saga.course import Course, Step, Work
-from syncpoint.saga.dialogue import StepAsked
-from syncpoint.saga.events import Call
-from syncpoint.saga.model import DeclaredError, GivenUp, Manner, Result, StepAnswer
+from syncpoint.saga.course import SagaJournalState, StepOperation, StepState
+from syncpoint.saga.dialogue import StepCommand
+from syncpoint.saga.events import CallStep
+from syncpoint.saga.model import DeclaredError, StepAbandoned, StepMode, StepOutcome, StepResult
 
-STEPS_MAX = 10_000
+MAX_STEPS = 10_000
 """Limit per saga, because every takeover replays all steps."""
 
 
-class Move(StrEnum):
+class NextAction(StrEnum):
     """The next action for a step. `next_action` returns it with the step's outcome, if any."""
 
     WAIT = "wait"
     CALL = "call"
     """Call the step's function or its compensation."""
-    CLOSE = "close"
+    FENCE = "close"
     """Prevent any call from still taking effect, and find out whether one did."""
     RETRY = "retry"
     """Record the next attempt of a transactional operation."""
@@ -35,17 +35,19 @@ class Move(StrEnum):
     """End the step with its outcome."""
 
 
-def refusal(state: Course, command: StepAsked, batch: Sequence[StepAsked]) -> str:
+def explain_step_rejection(
+    state: SagaJournalState, command: StepCommand, batch: Sequence[StepCommand]
+) -> str:
     """Return why the step may not start now, or an empty string if it may.
 
     `batch` holds all steps that the function requested in this activation, including this one.
     """
     name, kind = command.name, command.kind
-    if command.forgotten:
-        return command.forgotten
-    if len(state.steps) >= STEPS_MAX:
+    if command.missing_await:
+        return command.missing_await
+    if len(state.steps) >= MAX_STEPS:
         return (
-            f"{name} would exceed the limit of {STEPS_MAX:,} steps per saga: end the loop, or let "
+            f"{name} would exceed the limit of {MAX_STEPS:,} steps per saga: end the loop, or let "
             "the last step start another saga that continues the work"
         )
     if state.is_in_pivot:
@@ -67,77 +69,79 @@ def refusal(state: Course, command: StepAsked, batch: Sequence[StepAsked]) -> st
     )
 
 
-def holds_cancellation_back(state: Course, step: Step) -> bool:
+def defers_cancellation(state: SagaJournalState, step: StepState) -> bool:
     """Return whether the step must run to its result even if the awaiting task is cancelled."""
     return step.started.kind.retriable or is_irrevocable(state, step)
 
 
-def is_irrevocable(state: Course, step: Step) -> bool:
+def is_irrevocable(state: SagaJournalState, step: StepState) -> bool:
     """Return whether the step is retried until its outcome is known, and never compensated."""
     return step.started.kind.pivot or state.is_past_pivot
 
 
-def next_move(state: Course, step: Step) -> tuple[Move, StepAnswer | None]:
+def next_action(state: SagaJournalState, step: StepState) -> tuple[NextAction, StepOutcome | None]:
     """Return the next action for a step that has not ended, or whose compensation has started."""
     if step.undone:
-        return Move.END, GivenUp() if step.is_given_up else step.answer
-    if step.undo is not None:
-        return (Move.WAIT if step.is_parked else _attempt(step, step.undo)), None
-    operation = step.work
-    if operation.out is not None:
-        stops = isinstance(operation.out, Call) and _is_unwanted(state, step)
-        return (Move.STOP if stops else Move.WAIT), None
-    if not operation.stands:
-        return Move.WAIT, None
-    outcome = _ending(state, step)
+        return NextAction.END, StepAbandoned() if step.is_abandoned else step.outcome
+    if step.compensation is not None:
+        return (
+            NextAction.WAIT if step.is_parked else _next_attempt_action(step, step.compensation)
+        ), None
+    operation = step.forward
+    if operation.in_flight is not None:
+        stops = isinstance(operation.in_flight, CallStep) and _is_unwanted(state, step)
+        return (NextAction.STOP if stops else NextAction.WAIT), None
+    if not operation.is_durable:
+        return NextAction.WAIT, None
+    outcome = _outcome_unless_applied(state, step)
     if step.result is not None:
         is_wanted = outcome is None or isinstance(outcome, DeclaredError)
         if is_wanted or is_irrevocable(state, step):
-            return Move.END, Result(step.result)
+            return NextAction.END, StepResult(step.result)
     elif outcome is None:
-        return _attempt(step, operation), None
+        return _next_attempt_action(step, operation), None
     elif not _may_have_happened(state, step):
-        return Move.END, outcome
-    elif step.manner is not Manner.PLAIN:
-        return Move.CLOSE, None
-    return (Move.COMPENSATE if step.started.kind.compensatable else Move.END), outcome
+        return NextAction.END, outcome
+    elif step.mode is not StepMode.PLAIN:
+        return NextAction.FENCE, None
+    return (NextAction.COMPENSATE if step.started.kind.compensatable else NextAction.END), outcome
 
 
-def _attempt(step: Step, operation: Work) -> Move:
+def _next_attempt_action(step: StepState, operation: StepOperation) -> NextAction:
     """Return the action for an attempt. A transaction is retried only after it has been fenced."""
-    if operation.out is not None or not operation.stands:
-        return Move.WAIT
-    if step.manner is not Manner.TRANSACTIONAL or not operation.called:
-        return Move.CALL
-    return Move.RETRY if operation.closed else Move.CLOSE
+    if operation.in_flight is not None or not operation.is_durable:
+        return NextAction.WAIT
+    if step.mode is not StepMode.TRANSACTIONAL or not operation.called:
+        return NextAction.CALL
+    return NextAction.RETRY if operation.fenced else NextAction.FENCE
 
 
-def _ending(state: Course, step: Step) -> StepAnswer | None:
+def _outcome_unless_applied(state: SagaJournalState, step: StepState) -> StepOutcome | None:
     """Return the step's outcome unless it proves to have taken effect; None to keep trying."""
     if _is_unwanted(state, step):
-        return GivenUp()
+        return StepAbandoned()
     if step.declared is not None or step.failure is None:
         return step.declared
     return step.failure if _is_exhausted(state, step) else None
 
 
-def _is_unwanted(state: Course, step: Step) -> bool:
-    return state.cause is not None or step.is_given_up
+def _is_unwanted(state: SagaJournalState, step: StepState) -> bool:
+    return state.cause is not None or step.is_abandoned
 
 
-def _is_exhausted(state: Course, step: Step) -> bool:
+def _is_exhausted(state: SagaJournalState, step: StepState) -> bool:
     kind = step.started.kind
     if kind.retriable or state.is_past_pivot:
         return False
-    if kind.pivot and kind.manner is Manner.PLAIN:
+    if kind.pivot and kind.mode is StepMode.PLAIN:
         return False  # its effect cannot be determined, and it must not be compensated
-    return 0 < kind.attempts <= step.work.counted
+    return 0 < kind.attempts <= step.forward.counted_failures
 
 
-def _may_have_happened(state: Course, step: Step) -> bool:
-    if not step.work.called or step.work.closed:
+def _may_have_happened(state: SagaJournalState, step: StepState) -> bool:
+    if not step.forward.called or step.forward.fenced:
         return False
-    if step.manner is not Manner.PLAIN or step.declared is None:
+    if step.mode is not StepMode.PLAIN or step.declared is None:
         return True
     # A declared error is definite for the key, but an earlier call may have caused it.
-    return step.unsure and not is_irrevocable(state, step)
+    return step.in_doubt and not is_irrevocable(state, step)

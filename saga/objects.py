@@ -9,7 +9,7 @@ from __future__ import annotations
 from syncpoint.coordinator.errors import ConfigurationError
 
 
-class Objects:
+class InstanceRegistry:
     """Maps each class, including base classes, to its registered instance."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class Objects:
         for cls in type(instance).__mro__[:-1]:
             self._by_class[cls] = instance
 
-    def of(self, cls: type, method_name: str) -> object:
+    def get(self, cls: type, method_name: str) -> object:
         """Return the instance for a method of `cls`, or raise `ConfigurationError`."""
         instance = self._by_class.get(cls)
         if instance is None:
@@ -30,9 +30,9 @@ class Objects:
             )
         return instance
 
-    def refuse_another(self, instance: object, cls: type, method_name: str) -> None:
+    def check_registered(self, instance: object, cls: type, method_name: str) -> None:
         """Raise `ConfigurationError` unless `instance` is the one registered for `cls`."""
-        if self.of(cls, method_name) is not instance:
+        if self.get(cls, method_name) is not instance:
             raise ConfigurationError(
                 f"{method_name} was called on another {cls.__name__} than the one that was "
                 "given to "

@@ -8,15 +8,15 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Participant
-from syncpoint.saga.model import Kind, Manner
+from syncpoint.saga.model import StepMode, StepPolicy
 
-ATTEMPTS_MAX = 1000
+MAX_ATTEMPTS = 1000
 NETWORK_ATTEMPTS = 8
 """Attempts on network errors for a step without `attempts`; they take about a minute."""
-BACKOFF_SECONDS = 0.5
-SECONDS_MAX = 24 * 3600.0
-SAGA_SECONDS_MAX = 10 * 365 * 24 * 3600.0
-EVENT_NAME_CHARACTERS_MAX = 200
+DEFAULT_BACKOFF = 0.5
+MAX_STEP_SECONDS = 24 * 3600.0
+MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0
+MAX_EVENT_NAME_CHARACTERS = 200
 
 
 class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     transactional: bool = False
     barrier: Participant | None = None
     attempts: int | None = None
-    backoff: float = BACKOFF_SECONDS
+    backoff: float = DEFAULT_BACKOFF
     timeout: float | None = None
     compensation_attempts: int | None = None
 
@@ -58,45 +58,47 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
             refuse("transactional commits with the step's record, so it needs no barrier")
         if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):
             refuse(f"barrier is {self.barrier!r}: give the participant whose database it is")
-        if self._ends_by_itself and self.attempts is not None:
+        if self._retries_indefinitely and self.attempts is not None:
             kind = "retriable step" if self.retriable else "plain pivot"
             refuse(f"a {kind} is repeated until its outcome is known: leave out attempts")
         for name in ("attempts", "compensation_attempts"):
             number = getattr(self, name)
-            if number is not None and not (type(number) is int and 1 <= number <= ATTEMPTS_MAX):
-                refuse(f"{name} is {number!r}: give 1 to {ATTEMPTS_MAX}")
+            if number is not None and not (type(number) is int and 1 <= number <= MAX_ATTEMPTS):
+                refuse(f"{name} is {number!r}: give 1 to {MAX_ATTEMPTS}")
         for name in ("backoff", "timeout"):
             seconds = getattr(self, name)
-            if seconds is not None and not is_duration(seconds, SECONDS_MAX):
-                refuse(f"{name} is {seconds!r}: give seconds above 0 and up to {SECONDS_MAX:g}")
+            if seconds is not None and not is_duration(seconds, MAX_STEP_SECONDS):
+                refuse(
+                    f"{name} is {seconds!r}: give seconds above 0 and up to {MAX_STEP_SECONDS:g}"
+                )
         return self
 
-    def or_else(self, defaults: StepOptions, specified: Collection[str]) -> StepOptions:
+    def with_defaults(self, defaults: StepOptions, specified: Collection[str]) -> StepOptions:
         """Return these options with the applicable defaults for those that were not specified."""
         names = {"attempts", "backoff", "timeout", "compensation_attempts"} - set(specified)
-        if self._ends_by_itself:
+        if self._retries_indefinitely:
             names.discard("attempts")
         return msgspec.structs.replace(self, **{name: getattr(defaults, name) for name in names})
 
     @property
-    def _ends_by_itself(self) -> bool:
-        return self.retriable or (self.pivot and self._manner is Manner.PLAIN)
+    def _retries_indefinitely(self) -> bool:
+        return self.retriable or (self.pivot and self._mode is StepMode.PLAIN)
 
     @property
-    def _manner(self) -> Manner:
+    def _mode(self) -> StepMode:
         if self.transactional:
-            return Manner.TRANSACTIONAL
-        return Manner.PLAIN if self.barrier is None else Manner.BARRIER
+            return StepMode.TRANSACTIONAL
+        return StepMode.PLAIN if self.barrier is None else StepMode.BARRIER
 
-    def kind(self, *, compensatable: bool) -> Kind:
+    def to_policy(self, *, compensatable: bool) -> StepPolicy:
         """Return the options that the journal and the state machine need."""
-        return Kind(
-            manner=self._manner,
+        return StepPolicy(
+            mode=self._mode,
             compensatable=compensatable,
             pivot=self.pivot,
             retriable=self.retriable,
             harmless=self.harmless,
-            attempts=0 if self._ends_by_itself else self.attempts or 1,
+            attempts=0 if self._retries_indefinitely else self.attempts or 1,
             compensation_attempts=self.compensation_attempts or 0,
             resource="" if self.barrier is None else self.barrier.name,
         )
@@ -111,8 +113,8 @@ def check_event_name(name: object) -> None:
     """Raise `ConfigurationError` unless `name` is a valid event name."""
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
         raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
-    if len(name) > EVENT_NAME_CHARACTERS_MAX:
+    if len(name) > MAX_EVENT_NAME_CHARACTERS:
         raise ConfigurationError(
             f"event name {name:.80}… has {len(name)} characters: use at most "
-            f"{EVENT_NAME_CHARACTERS_MAX}"
+            f"{MAX_EVENT_NAME_CHARACTERS}"
         )

@@ -15,15 +15,20 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.service import NAME_CHARACTERS_MAX, Program, Service, why_another
+from syncpoint.saga.service import (
+    MAX_NAME_CHARACTERS,
+    LocalProgram,
+    ServiceIdentity,
+    explain_foreign,
+)
 
-TEXT_SECONDS = 10.0
+SOURCE_CACHE_TTL = 10.0
 """Seconds to cache a source file, which is compared every second for each waiting saga."""
 
-ARGUMENTS_SHOWN = 80
+MAX_ARGUMENT_CHARACTERS = 80
 
 
-class Services:
+class ServiceResolver:
     """Decides whether the sagas in a log belong to this program.
 
     `participants` returns the names of its coordinator's participants.
@@ -33,58 +38,64 @@ class Services:
         self, name: str | None, formerly: Collection[str], participants: Callable[[], list[str]]
     ) -> None:
         """Raise `ConfigurationError` for an invalid name."""
-        self.name = "" if name is None else _checked("service", name)
+        self.name = "" if name is None else _validate_name("service", name)
         if isinstance(formerly, str):
             raise ConfigurationError(f"formerly is {formerly!r}: give a list of names")
-        self._formerly = tuple(_checked("formerly", previous) for previous in formerly)
+        self._formerly = tuple(_validate_name("formerly", previous) for previous in formerly)
         self._participants = participants
         # Weak, because a nested function is redefined whenever its enclosing function runs.
-        self._ours: WeakKeyDictionary[SagaFunction[..., Any, Any], Service] = WeakKeyDictionary()
-        self._texts: dict[str, tuple[float, bytes | None]] = {}
+        self._identities: WeakKeyDictionary[SagaFunction[..., Any, Any], ServiceIdentity] = (
+            WeakKeyDictionary()
+        )
+        self._source_cache: dict[str, tuple[float, bytes | None]] = {}
 
     def has_name(self, name: str) -> bool:
         """Return True if `name` is this service's current name or a former one."""
         return name == self.name or name in self._formerly
 
-    def of(self, saga: SagaFunction[..., Any, Any]) -> Service:
+    def identity_for(self, saga: SagaFunction[..., Any, Any]) -> ServiceIdentity:
         """Return the identity to record for a saga that starts in this process."""
-        identity = self._ours.get(saga)
+        identity = self._identities.get(saga)
         if identity is None:
-            program, file = _program_of(saga.function)
+            program, file = _locate_function(saga.function)
             participants = tuple(sorted(self._participants()))
-            identity = Service(self.name, program, file, participants, platform.node())
-            self._ours[saga] = identity
+            identity = ServiceIdentity(self.name, program, file, participants, platform.node())
+            self._identities[saga] = identity
         return identity
 
-    def why_another(self, recorded: Service | None, saga: SagaFunction[..., Any, Any]) -> str:
+    def explain_foreign(
+        self, recorded: ServiceIdentity | None, saga: SagaFunction[..., Any, Any]
+    ) -> str:
         """Return why a saga belongs to another service, or an empty string if it is this one's."""
         function_name = getattr(saga.function, "__name__", saga.name)
-        program = Program(self.of(saga), (saga.name, function_name), self._text, self._formerly)
-        return why_another(recorded, program)
+        program = LocalProgram(
+            self.identity_for(saga), (saga.name, function_name), self._read_source, self._formerly
+        )
+        return explain_foreign(recorded, program)
 
-    def _text(self, file: str) -> bytes | None:
-        read_at, source = self._texts.get(file, (-TEXT_SECONDS, None))
+    def _read_source(self, file: str) -> bytes | None:
+        read_at, source = self._source_cache.get(file, (-SOURCE_CACHE_TTL, None))
         now = time.monotonic()
-        if now - read_at >= TEXT_SECONDS:
+        if now - read_at >= SOURCE_CACHE_TTL:
             try:
                 source = Path(file).read_bytes()
             except OSError:
                 source = None
-            self._texts[file] = now, source
+            self._source_cache[file] = now, source
         return source
 
 
-def _checked(parameter: str, name: object) -> str:
+def _validate_name(parameter: str, name: object) -> str:
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
         raise ConfigurationError(f"{parameter} is {name!r:.80}: give the service a name")
-    if parameter == "service" and len(name) > NAME_CHARACTERS_MAX:
+    if parameter == "service" and len(name) > MAX_NAME_CHARACTERS:
         raise ConfigurationError(
-            f"service {name!r:.80} has {len(name)} characters: use up to {NAME_CHARACTERS_MAX}"
+            f"service {name!r:.80} has {len(name)} characters: use up to {MAX_NAME_CHARACTERS}"
         )
     return name
 
 
-def _program_of(function: Any) -> tuple[str, str]:
+def _locate_function(function: Any) -> tuple[str, str]:
     """Return the import name and the file of the module that defines a function."""
     name = getattr(unwrap(function), "__module__", None) or "__main__"
     module = sys.modules.get(name)
@@ -108,4 +119,4 @@ def _command_line() -> str:
     command = sys.orig_argv[sys.orig_argv.index("-c") + 1 :]
     digest = blake2b("\0".join(command).encode(errors="replace"), digest_size=4).hexdigest()
     arguments = " ".join(command[1:])
-    return " ".join(f"python -c … {arguments:.{ARGUMENTS_SHOWN}} ({digest})".split())
+    return " ".join(f"python -c … {arguments:.{MAX_ARGUMENT_CHARACTERS}} ({digest})".split())

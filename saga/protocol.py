@@ -25,123 +25,128 @@ from enum import StrEnum
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.values.stored import to_text
-from syncpoint.saga.arrivals import Arrivals
+from syncpoint.saga.arrivals import EventValidations
 from syncpoint.saga.child_rules import children_to_stop, should_record, waits_for_children
-from syncpoint.saga.children import StopSchedule
-from syncpoint.saga.course import Course, Step, Work
+from syncpoint.saga.children import ChildStopSchedule
+from syncpoint.saga.course import SagaJournalState, StepOperation, StepState
 from syncpoint.saga.dialogue import (
-    Abandoned,
-    Answer,
-    Arrived,
-    Asked,
-    EventAsked,
-    Outcome,
-    Raised,
-    Refused,
-    Returned,
-    SleepAsked,
-    StepAsked,
-    Told,
-    VersionAsked,
-    VersionIs,
-    Woken,
+    AbandonCommand,
+    CommandResponse,
+    EventCommand,
+    EventDelivered,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
+    RecordCommand,
+    SagaCommand,
+    StepCommand,
+    StepRejected,
+    TimerCommand,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
 )
 from syncpoint.saga.events import (
-    Action,
-    Append,
-    Begin,
-    Call,
-    ChildNoted,
-    Close,
-    Closed,
-    Due,
-    EntryStands,
-    Event,
-    Gone,
-    Leave,
+    ActivationCompleted,
+    ActivationFailed,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CancelOperation,
+    ChildReported,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    JournalPurged,
     MarkerNeeded,
-    NotNow,
-    Opened,
-    Reply,
-    Sleep,
-    StepAnswered,
-    Stop,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaAction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    StepFenced,
     StopChild,
-    Tell,
-    Turned,
-    Unfit,
+    TimerDue,
 )
 from syncpoint.saga.model import (
-    Awaited,
+    AttemptFailed,
+    AttemptRetried,
     CancelRequested,
-    Cause,
     ChildLinked,
-    Compensating,
+    CompensationCause,
     CompensationEnded,
+    CompensationSkipped,
     CompensationStarted,
     DeclaredError,
-    Done,
-    Ended,
-    Entry,
-    Failed,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
     FormatMarker,
-    GivenUp,
+    JournalEntry,
     JournalEvent,
-    Manner,
-    Operation,
-    Owner,
-    Parked,
-    Progress,
-    Received,
-    Resting,
-    Result,
-    Resumed,
-    Retried,
-    Sent,
-    SentId,
-    SetAside,
-    Skipped,
-    Slept,
-    Started,
-    State,
-    StepAnswer,
+    OperationKind,
+    OwnerChanged,
+    ProgressReported,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    SentEventId,
+    StepAbandoned,
+    StepEnded,
     StepFailure,
     StepId,
-    Timer,
-    Token,
-    Validated,
-    Version,
+    StepMode,
+    StepOutcome,
+    StepResult,
+    StepStarted,
+    TimerFired,
+    TimerSpec,
+    VersionChosen,
+    WriterToken,
 )
-from syncpoint.saga.next_move import Move, holds_cancellation_back, next_move, refusal
-from syncpoint.saga.timers import TimerMismatch, Timers
+from syncpoint.saga.next_move import (
+    NextAction,
+    defers_cancellation,
+    explain_step_rejection,
+    next_action,
+)
+from syncpoint.saga.timers import TimerMismatch, TimerTracker
 
-EVENTS_MAX = 12
+MAX_EVENTS_PER_ENTRY = 12
 """Each event can hold a value of 64 KiB, and an entry is limited to a megabyte."""
 
-SHOWN_MAX = 200
+MAX_ARGUMENT_CHARACTERS = 200
 """Limit for a step's arguments in messages."""
 
-REST_MS_MIN = 1000
+MIN_IDLE_MS = 1000
 """A shorter sleep is not recorded as `SagaIdle`: it would end before an operator saw it."""
 
 DEADLINE = StepId("deadline")
 """The timer key of the saga's deadline, and the `by` of the resulting cancellation."""
 
 
-class Phase(StrEnum):
+class SagaPhase(StrEnum):
     """The phase of a `SagaStateMachine`."""
 
     NEW = "new"
-    TURNING = "turning"
+    IN_FUNCTION = "turning"
     """An activation of the saga function is in progress."""
     FORWARD = "forward"
     BACKWARD = "backward"
     ENDED = "ended"
     PARKED = "parked"
-    LEFT = "left"
+    RELEASED = "left"
 
 
-class Saga:
+class SagaStateMachine:
     """The state machine of one saga, for one period of ownership.
 
     Args:
@@ -152,50 +157,50 @@ class Saga:
     """
 
     def __init__(
-        self, token: Token, member: MemberId, began_ms: int, timeout: float | None = None
+        self, token: WriterToken, member: MemberId, started_ms: int, timeout: float | None = None
     ) -> None:
-        self.phase = Phase.NEW
-        self.course = Course()
+        self.phase = SagaPhase.NEW
+        self.journal_state = SagaJournalState()
         self._token = token
         self._member = member
         self._timeout = timeout
         self._deadline_ms: int | None = None
         """None if there is no deadline, or the journal already says that it has passed."""
-        self._is_late = False
+        self._deadline_fired = False
         self._follows_timely_event = False
         """The function's last response was an event that was sent before the deadline."""
         self._follows_event = False
-        self._held_pivots: dict[StepId, StepAsked] = {}
+        self._held_pivots: dict[StepId, StepCommand] = {}
         """Pivots that wait for overdue timeouts to fire, since a started pivot ignores them."""
-        self._sent_ms: dict[SentId, int] = {}
-        self._timers = Timers()
-        self._owns = False
-        self._clock_ms = began_ms
-        self._time_ms = began_ms
+        self._sent_ms: dict[SentEventId, int] = {}
+        self._timers = TimerTracker()
+        self._is_owner = False
+        self._clock_ms = started_ms
+        self._time_ms = started_ms
         """The saga function's clock: the time of its last response."""
-        self._number = 0
-        self._noted = 0
-        self._stood = 0
+        self._next_entry = 0
+        self._recorded_count = 0
+        self._durable_count = 0
         """How many of the `_recorded_count` events of this owner are durable."""
         self._pending: list[JournalEvent] = []
-        self._sent: tuple[JournalEvent, ...] = ()
+        self._appending: tuple[JournalEvent, ...] = ()
         self._history: deque[JournalEvent] = deque()
-        self._was_parked = ""
+        self._last_park_reason = ""
         """The journal's latest reason for parking the saga function."""
-        self._replies: deque[tuple[StepId, Answer]] = deque()
-        self._ready: dict[StepId, StepAnswer | Woken] = {}
-        self._sleeps: dict[StepId, int] = {}
-        self._alarms: dict[StepId, int] = {}
+        self._immediate_responses: deque[tuple[StepId, CommandResponse]] = deque()
+        self._ready: dict[StepId, StepOutcome | TimerElapsed] = {}
+        self._timers_to_start: dict[StepId, int] = {}
+        self._started_timers: dict[StepId, int] = {}
         """The due times of the timers that the engine was asked to start."""
         self._awaited: dict[StepId, str] = {}
         """The name of each event that the saga function waits for."""
-        self._arrivals = Arrivals()
-        self._outcome: Outcome | None = None
-        self._unheard: Cause | None = None
-        self._child_stops = StopSchedule()
-        self._actions: list[Action] = []
+        self._validations = EventValidations()
+        self._outcome: FunctionOutcome | None = None
+        self._unobserved_failure: CompensationCause | None = None
+        self._child_stops = ChildStopSchedule()
+        self._actions: list[SagaAction] = []
 
-    def step(self, event: Event) -> list[Action]:
+    def step(self, event: SagaInput) -> list[SagaAction]:
         """Process one input and return the actions that the caller must perform.
 
         Raises:
@@ -203,7 +208,7 @@ class Saga:
         """
         rule = RULES.get((self.phase, type(event)))
         if rule is None:
-            raise self._refuse(event)
+            raise self._illegal_input(event)
         rule(self, event)
         actions, self._actions = self._actions, []
         return actions
@@ -211,171 +216,184 @@ class Saga:
     @property
     def next_entry(self) -> int:
         """The number of the first journal entry that has not been seen yet."""
-        return self._number
+        return self._next_entry
 
     @property
     def is_written(self) -> bool:
         """True if everything in `journal_state` is durable."""
-        return not self._sent and not self._pending
+        return not self._appending and not self._pending
 
     @property
     def awaits_events(self) -> bool:
         """True if an external event could resume the saga function."""
-        return bool(self._awaited) and self.phase is Phase.FORWARD
+        return bool(self._awaited) and self.phase is SagaPhase.FORWARD
 
     # Replay of the journal.
 
-    def _opened(self, event: Opened) -> None:
+    def _on_journal_loaded(self, event: JournalLoaded) -> None:
         for entry in event.entries:
             self._history.extend(entry.events)
             self._read_times(entry)
         self._clock_ms = max(self._clock_ms, event.clock_ms)
-        self._timers = Timers(self._history)
-        self._arrivals = Arrivals(self._history)
-        self._number = len(event.entries)
+        self._timers = TimerTracker(self._history)
+        self._validations = EventValidations(self._history)
+        self._next_entry = len(event.entries)
         last = self._history[-1] if self._history else None
-        if isinstance(last, Done):
-            self.phase = Phase.ENDED
-            self._do(Tell(last))
+        if isinstance(last, SagaFinished):
+            self.phase = SagaPhase.ENDED
+            self._emit(ReportOutcome(last))
             return
         for recorded in self._history:
-            if isinstance(recorded, Parked) and recorded.step is None:
-                self._was_parked = recorded.reason
-            elif isinstance(recorded, Owner | Resumed):
-                self._was_parked = ""
-        self._pending.append(Owner(self._member))
-        self._noted = 1
-        if not any(isinstance(recorded, Compensating) for recorded in self._history):
-            self.phase = Phase.TURNING
-            if self._timeout is not None and not any(map(_is_of_the_deadline, self._history)):
+            if isinstance(recorded, SagaParked) and recorded.step is None:
+                self._last_park_reason = recorded.reason
+            elif isinstance(recorded, OwnerChanged | SagaResumed):
+                self._last_park_reason = ""
+        self._pending.append(OwnerChanged(self._member))
+        self._recorded_count = 1
+        if not any(isinstance(recorded, SagaCompensating) for recorded in self._history):
+            self.phase = SagaPhase.IN_FUNCTION
+            if self._timeout is not None and not any(map(_is_deadline_cancellation, self._history)):
                 self._deadline_ms = self._time_ms + round(self._timeout * 1000)
-                self._sleeps[DEADLINE] = self._deadline_ms
-            self._do(Begin(self._time_ms))
+                self._timers_to_start[DEADLINE] = self._deadline_ms
+            self._emit(StartFunction(self._time_ms))
             return
         for recorded in self._history:
-            self.course.apply(recorded, standing=True)
+            self.journal_state.apply(recorded, durable=True)
         self._history.clear()
-        self.phase = Phase.BACKWARD
-        self._go_on()
+        self.phase = SagaPhase.BACKWARD
+        self._advance()
 
-    def _read_times(self, entry: Entry) -> None:
+    def _read_times(self, entry: JournalEntry) -> None:
         self._clock_ms = max(self._clock_ms, entry.clock_ms)
         for event in entry.events:
-            if isinstance(event, Sent):
+            if isinstance(event, EventSent):
                 self._sent_ms.setdefault(event.id, entry.clock_ms)
 
-    def _replay(self) -> None:
+    def _replay_next(self) -> None:
         """Replay the next event, delivering it to the saga function if it is a response."""
         event = self._history.popleft()
         match event:
-            case Ended(step, response, clock_ms):
-                if isinstance(response, GivenUp) and not self.course.step(step).is_given_up:
-                    return self._changed(event)
-                self.course.apply(event, standing=True)
+            case StepEnded(step, response, clock_ms):
+                if (
+                    isinstance(response, StepAbandoned)
+                    and not self.journal_state.touch_step(step).is_abandoned
+                ):
+                    return self._park_diverged(event)
+                self.journal_state.apply(event, durable=True)
                 self._timers.next_turn()
-                return self._tell(step, response, clock_ms)
-            case Slept():
+                return self._deliver(step, response, clock_ms)
+            case TimerFired():
                 return self._replay_firing(event)
-            case Received(awaited, sent, clock_ms):
-                if self._awaited.pop(awaited, None) is None or sent not in self.course.unheard:
-                    return self._changed(event)
-                arrived = self._arrival(self.course.unheard[sent])
-                self.course.apply(event, standing=True)
+            case EventReceived(awaited, sent, clock_ms):
+                if (
+                    self._awaited.pop(awaited, None) is None
+                    or sent not in self.journal_state.undelivered
+                ):
+                    return self._park_diverged(event)
+                arrived = self._event_response(self.journal_state.undelivered[sent])
+                self.journal_state.apply(event, durable=True)
                 self._timers.next_turn()
-                return self._tell(awaited, arrived, clock_ms)
-            case Started() | Version() | Awaited():
-                return self._changed(event)
-        return self._hear(event)
+                return self._deliver(awaited, arrived, clock_ms)
+            case StepStarted() | VersionChosen() | EventAwaited():
+                return self._park_diverged(event)
+        return self._apply_external(event)
 
-    def _replay_firing(self, firing: Slept) -> None:
+    def _replay_firing(self, firing: TimerFired) -> None:
         try:
             key = self._timers.match(firing)
         except TimerMismatch as mismatch:
-            if isinstance(self._outcome, Raised):
-                return self._changed(firing)
+            if isinstance(self._outcome, FunctionRaised):
+                return self._park_diverged(firing)
             return self._park(str(mismatch))
-        del self._sleeps[key]
-        self.course.apply(firing, standing=True)
+        del self._timers_to_start[key]
+        self.journal_state.apply(firing, durable=True)
         fired = self._timers.fire(key, firing.clock_ms)
-        return self._tell(key, Woken(fired.is_early), firing.clock_ms)
+        return self._deliver(key, TimerElapsed(fired.is_early), firing.clock_ms)
 
     def _verify_timers(self, *, exceeds_journal: bool) -> bool:
         """Park the saga if a firing may have gone to the wrong timer; return False if parked."""
-        if self.phase is Phase.FORWARD:
+        if self.phase is SagaPhase.FORWARD:
             try:
                 self._timers.verify_turn(exceeds_journal=exceeds_journal)
             except TimerMismatch as mismatch:
                 self._park(str(mismatch))
-        return self.phase is Phase.FORWARD
+        return self.phase is SagaPhase.FORWARD
 
-    def _expected(self) -> JournalEvent | None:
+    def _peek_function_event(self) -> JournalEvent | None:
         """Apply external events up to the function's next command or response, and return that."""
-        while self._history and not isinstance(self._history[0], _OF_THE_FUNCTION):
-            self._hear(self._history.popleft())
+        while self._history and not isinstance(self._history[0], _FUNCTION_EVENTS):
+            self._apply_external(self._history.popleft())
         return self._history[0] if self._history else None
 
-    def _changed(self, expected: JournalEvent, behavior: str = "requests nothing more") -> None:
-        if isinstance(self._outcome, Raised):
-            behavior = f"raised {_told(self._outcome.cause)}"
+    def _park_diverged(
+        self, expected: JournalEvent, behavior: str = "requests nothing more"
+    ) -> None:
+        if isinstance(self._outcome, FunctionRaised):
+            behavior = f"raised {_format_cause(self._outcome.cause)}"
         self._park(
-            f"the saga function has changed: the journal has {_shown(expected)} next, and the "
+            f"the saga function has changed: the journal has {_format_event(expected)} "
+            "next, and the "
             f"function {behavior}; use `sagas.version` where new code takes a different path"
         )
 
     # Commands of the saga function.
 
-    def _turned(self, event: Turned) -> None:
-        steps = [command for command in event.asked if isinstance(command, StepAsked)]
-        has_duplicate = any(command.step in self.course.steps for command in steps)
+    def _on_activation_completed(self, event: ActivationCompleted) -> None:
+        steps = [command for command in event.commands if isinstance(command, StepCommand)]
+        has_duplicate = any(command.step in self.journal_state.steps for command in steps)
         if has_duplicate or self._outcome is not None:
-            raise self._refuse(event)
-        self.phase = Phase.FORWARD
-        for issued in event.asked:
-            if self.phase is Phase.FORWARD:
-                self._ask(issued, steps)
+            raise self._illegal_input(event)
+        self.phase = SagaPhase.FORWARD
+        for issued in event.commands:
+            if self.phase is SagaPhase.FORWARD:
+                self._handle_command(issued, steps)
         self._outcome = event.outcome
-        if not self._replies:  # a version or a rejection is delivered within the activation
-            self._verify_timers(exceeds_journal=event.outcome is not None and not self.course.open)
-        self._go_on()
+        if (
+            not self._immediate_responses
+        ):  # a version or a rejection is delivered within the activation
+            self._verify_timers(
+                exceeds_journal=event.outcome is not None and not self.journal_state.open
+            )
+        self._advance()
 
-    def _unfit(self, event: Unfit) -> None:
-        self.phase = Phase.FORWARD
+    def _on_activation_failed(self, event: ActivationFailed) -> None:
+        self.phase = SagaPhase.FORWARD
         self._park(event.reason)
-        self._go_on()
+        self._advance()
 
-    def _ask(self, command: Asked, steps: Sequence[StepAsked]) -> None:
+    def _handle_command(self, command: SagaCommand, steps: Sequence[StepCommand]) -> None:
         match command:
-            case StepAsked():
-                self._ask_step(command, steps)
-            case SleepAsked(sleep, seconds, kind):
-                timer = Timer(kind, round(seconds * 1000))
-                self._sleeps[sleep] = self._timers.start(sleep, timer, self._time_ms)
-            case EventAsked():
-                self._ask_event(command)
-            case VersionAsked(key, name, newest):
-                self._ask_version(key, name, newest)
-            case Abandoned(key):
+            case StepCommand():
+                self._handle_step_command(command, steps)
+            case TimerCommand(sleep, seconds, kind):
+                timer = TimerSpec(kind, round(seconds * 1000))
+                self._timers_to_start[sleep] = self._timers.start(sleep, timer, self._time_ms)
+            case EventCommand():
+                self._handle_event_command(command)
+            case VersionCommand(key, name, newest):
+                self._handle_version_command(key, name, newest)
+            case AbandonCommand(key):
                 self._abandon(key)
-            case Told(event):
-                self._remark(event)
+            case RecordCommand(event):
+                self._record_optional(event)
 
-    def _ask_step(self, command: StepAsked, batch: Sequence[StepAsked]) -> None:
-        expected = self._expected()
-        if isinstance(expected, Started) and expected.step == command.step:
-            self.course.apply(self._history.popleft(), standing=True)
+    def _handle_step_command(self, command: StepCommand, batch: Sequence[StepCommand]) -> None:
+        expected = self._peek_function_event()
+        if isinstance(expected, StepStarted) and expected.step == command.step:
+            self.journal_state.apply(self._history.popleft(), durable=True)
             return
-        reason = refusal(self.course, command, batch)
+        reason = explain_step_rejection(self.journal_state, command, batch)
         if reason:
-            self._replies.append((command.step, Refused(reason)))
+            self._immediate_responses.append((command.step, StepRejected(reason)))
         elif command.kind.pivot and not self._follows_event and self._has_overdue_timeout():
             self._held_pivots[command.step] = command
             if expected is None:  # 0.2.0 would expect the pivot's start here, and park the saga
-                self._note_marker()
+                self._record_marker()
         elif expected is not None:
-            self._changed(expected, f"requests {_call(command)}")
+            self._park_diverged(expected, f"requests {_format_call(command)}")
         elif self._may_exceed_journal():
-            self._note(
-                Started(
+            self._record(
+                StepStarted(
                     command.step,
                     command.name,
                     command.arguments,
@@ -391,88 +409,95 @@ class Saga:
     def _may_exceed_journal(self) -> bool:
         if self._timers.has_unconfirmed_firing:
             return self._verify_timers(exceeds_journal=True)
-        return self.phase is Phase.FORWARD
+        return self.phase is SagaPhase.FORWARD
 
-    def _ask_event(self, command: EventAsked) -> None:
-        expected = self._expected()
-        if isinstance(expected, Awaited) and expected.event == command.event:
-            self.course.apply(self._history.popleft(), standing=True)
+    def _handle_event_command(self, command: EventCommand) -> None:
+        expected = self._peek_function_event()
+        if isinstance(expected, EventAwaited) and expected.event == command.event:
+            self.journal_state.apply(self._history.popleft(), durable=True)
         elif expected is not None:
-            return self._changed(expected, f"waits for event {command.name}")
+            return self._park_diverged(expected, f"waits for event {command.name}")
         elif self._may_exceed_journal():
-            self._note(Awaited(command.event, command.name, command.shape))
+            self._record(EventAwaited(command.event, command.name, command.schema))
         self._awaited[command.event] = command.name
         return None
 
-    def _remark(self, event: Progress | SetAside | Validated) -> None:
+    def _record_optional(self, event: ProgressReported | EventRejected | EventValidated) -> None:
         """Record an optional event, unless an earlier execution of the function already did."""
-        if self._expected() is None and self.phase is Phase.FORWARD:
-            if isinstance(event, Progress):
-                is_known = event.value == self.course.progress
+        if self._peek_function_event() is None and self.phase is SagaPhase.FORWARD:
+            if isinstance(event, ProgressReported):
+                is_known = event.value == self.journal_state.progress
             else:
-                is_known = event.sent in self.course.set_aside
+                is_known = event.sent in self.journal_state.rejected
             if not is_known:
-                self._note(event)
+                self._record(event)
 
-    def _ask_version(self, key: StepId, name: str, newest: int) -> None:
-        expected, number = self._expected(), 0  # 0: older code passed this point without asking
-        if isinstance(expected, Version) and expected.key == key:
+    def _handle_version_command(self, key: StepId, name: str, newest: int) -> None:
+        expected, number = (
+            self._peek_function_event(),
+            0,
+        )  # 0: older code passed this point without asking
+        if isinstance(expected, VersionChosen) and expected.key == key:
             self._history.popleft()
             number = expected.number
-        elif expected is None and self.phase is Phase.FORWARD:
+        elif expected is None and self.phase is SagaPhase.FORWARD:
             number = newest
-            self._note(Version(key, name, number))
-        self._replies.append((key, VersionIs(number)))
+            self._record(VersionChosen(key, name, number))
+        self._immediate_responses.append((key, VersionResponse(number)))
 
     def _abandon(self, key: StepId) -> None:
-        step = self.course.step(key) if key in self.course.steps else None
+        step = self.journal_state.touch_step(key) if key in self.journal_state.steps else None
         if self._held_pivots.pop(key, None) is not None:
-            self._replies.append((key, GivenUp()))
+            self._immediate_responses.append((key, StepAbandoned()))
         elif step is None:
             self._timers.cancel(key)
-            self._sleeps.pop(key, None)
+            self._timers_to_start.pop(key, None)
             self._awaited.pop(key, None)
             self._ready.pop(key, None)
-            if self._alarms.pop(key, None) is not None:
-                self._do(Stop(key))
-        elif not holds_cancellation_back(self.course, step):
-            step.is_given_up = True
+            if self._started_timers.pop(key, None) is not None:
+                self._emit(CancelOperation(key))
+        elif not defers_cancellation(self.journal_state, step):
+            step.is_abandoned = True
             self._ready.pop(key, None)
 
     # Responses to the saga function.
 
-    def _tell(self, key: StepId, response: Answer, time_ms: int) -> None:
+    def _deliver(self, key: StepId, response: CommandResponse, time_ms: int) -> None:
         self._time_ms = max(self._time_ms, time_ms)
-        if not isinstance(response, VersionIs | Refused):
-            self._follows_event = isinstance(response, Arrived)
+        if not isinstance(response, VersionResponse | StepRejected):
+            self._follows_event = isinstance(response, EventDelivered)
         if self._outcome is None:
-            self.phase = Phase.TURNING
-            self._do(Reply(key, response, self._time_ms))
+            self.phase = SagaPhase.IN_FUNCTION
+            self._emit(ResumeFunction(key, response, self._time_ms))
         elif isinstance(response, StepFailure):
-            self._unheard = self._unheard or Cause(response.error, response.message)
+            self._unobserved_failure = self._unobserved_failure or CompensationCause(
+                response.error, response.message
+            )
         elif isinstance(response, DeclaredError):
-            name = self.course.step(key).started.name
-            self._unheard = self._unheard or Cause("", "", name, response.value)
+            name = self.journal_state.touch_step(key).started.name
+            self._unobserved_failure = self._unobserved_failure or CompensationCause(
+                "", "", name, response.value
+            )
 
-    def _give_answer(self) -> None:
+    def _deliver_ready(self) -> None:
         key = next(iter(self._ready))
         response = self._ready.pop(key)
         time_ms = max(self._time_ms, self._clock_ms)
         self._save_timers()
         self._follows_timely_event = False
-        if isinstance(response, Woken):
+        if isinstance(response, TimerElapsed):
             fired = self._timers.fire(key, time_ms)
-            response = Woken(fired.is_early)
-            self._note(Slept(key, time_ms, fired.origin))
+            response = TimerElapsed(fired.is_early)
+            self._record(TimerFired(key, time_ms, fired.origin))
         else:
             self._timers.next_turn()
-            self._note(Ended(key, response, time_ms))
-        self._tell(key, response, time_ms)
+            self._record(StepEnded(key, response, time_ms))
+        self._deliver(key, response, time_ms)
 
-    def _next_arrival(self) -> tuple[StepId, Sent] | None:
+    def _next_deliverable_event(self) -> tuple[StepId, EventSent] | None:
         """Return the earliest awaited event and its wait, unless a timer was due before it."""
         if self._outcome is None and self._awaited:
-            for sent in self.course.unheard.values():
+            for sent in self.journal_state.undelivered.values():
                 for key, name in self._awaited.items():
                     if sent.name == name:
                         due_ms = self._timers.earliest_due_ms()
@@ -482,547 +507,589 @@ class Saga:
 
     def _save_timers(self) -> None:
         for record in self._timers.unsaved():
-            self._note(record)
+            self._record(record)
 
-    def _arrival(self, sent: Sent) -> Arrived:
-        return self._arrivals.deliver(sent, self.course.shapes.get(sent.name, b""))
+    def _event_response(self, sent: EventSent) -> EventDelivered:
+        return self._validations.deliver(sent, self.journal_state.event_schemas.get(sent.name, b""))
 
-    def _give_event(self, key: StepId, sent: Sent) -> None:
+    def _deliver_event(self, key: StepId, sent: EventSent) -> None:
         time_ms = max(self._time_ms, self._clock_ms)
         del self._awaited[key]
         self._save_timers()
         self._timers.next_turn()
         self._follows_timely_event = self._is_timely(sent)
-        self._note(Received(key, sent.id, time_ms))
-        self._tell(key, self._arrival(sent), time_ms)
+        self._record(EventReceived(key, sent.id, time_ms))
+        self._deliver(key, self._event_response(sent), time_ms)
 
     # Inputs from the engine and the log.
 
-    def _answered(self, event: StepAnswered) -> None:
-        step, operation_state = self._at_work(event, Call, Stop)
-        if event.operation is Operation.COMPENSATION and isinstance(event.answer, DeclaredError):
-            raise self._refuse(event)
-        operation_state.out = None
+    def _on_call_completed(self, event: CallCompleted) -> None:
+        step, operation_state = self._find_in_flight(event, CallStep, CancelOperation)
+        if event.operation is OperationKind.COMPENSATION and isinstance(
+            event.outcome, DeclaredError
+        ):
+            raise self._illegal_input(event)
+        operation_state.in_flight = None
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if not step.undone:  # otherwise an operator has skipped its compensation
-            self._take(step, event)
-        is_forward = self.phase is Phase.FORWARD
-        if event.is_final and is_forward and holds_cancellation_back(self.course, step):
-            assert isinstance(event.answer, StepFailure)
-            self._park(f"{step.started.name} would be retried indefinitely: {event.answer.message}")
-        self._go_on()
+            self._apply_call_outcome(step, event)
+        is_forward = self.phase is SagaPhase.FORWARD
+        if event.is_final and is_forward and defers_cancellation(self.journal_state, step):
+            assert isinstance(event.outcome, StepFailure)
+            self._park(
+                f"{step.started.name} would be retried indefinitely: {event.outcome.message}"
+            )
+        self._advance()
 
-    def _take(self, step: Step, event: StepAnswered) -> None:
-        match event.answer:
+    def _apply_call_outcome(self, step: StepState, event: CallCompleted) -> None:
+        match event.outcome:
             case StepFailure() as failure:
-                self._note(Failed(step.id, event.operation, failure, event.counts))
-                self._park_if_hopeless(step, failure)
-            case Result(value) if event.operation is Operation.STEP:
+                self._record(AttemptFailed(step.id, event.operation, failure, event.counts))
+                self._park_if_exhausted(step, failure)
+            case StepResult(value) if event.operation is OperationKind.STEP:
                 step.result = value
-            case Result():
-                self._note(CompensationEnded(step.id))
-            case DeclaredError() as declared if step.id in self.course.children.attached:
-                self._note(Failed(step.id, event.operation, declared, counts=False))
-            case DeclaredError() as declared if step.manner is Manner.PLAIN:
+            case StepResult():
+                self._record(CompensationEnded(step.id))
+            case DeclaredError() as declared if step.id in self.journal_state.children.attached:
+                self._record(AttemptFailed(step.id, event.operation, declared, counts=False))
+            case DeclaredError() as declared if step.mode is StepMode.PLAIN:
                 step.declared = declared
             case DeclaredError() as declared:
-                self._note(Failed(step.id, event.operation, declared, counts=False))
-            case GivenUp():
-                step.unsure = True
+                self._record(AttemptFailed(step.id, event.operation, declared, counts=False))
+            case StepAbandoned():
+                step.in_doubt = True
 
-    def _park_if_hopeless(self, step: Step, failure: StepFailure) -> None:
+    def _park_if_exhausted(self, step: StepState, failure: StepFailure) -> None:
         limit = step.started.kind.compensation_attempts
-        if step.undo is not None and limit and step.undo.counted >= limit:
+        if step.compensation is not None and limit and step.compensation.counted_failures >= limit:
             last_error = ": ".join(filter(None, (failure.error, failure.message)))
             reason = (
                 f"the compensation of {step.started.name} failed {limit} times, last: {last_error}"
             )
-            self._note(Parked(reason, step.id))
+            self._record(SagaParked(reason, step.id))
 
-    def _not_now(self, event: NotNow) -> None:
+    def _on_call_deferred(self, event: CallDeferred) -> None:
         """Schedule another call. As after a crash, the first call may have taken effect."""
-        step, operation_state = self._at_work(event, Call, Stop)
-        operation_state.out = None
+        step, operation_state = self._find_in_flight(event, CallStep, CancelOperation)
+        operation_state.in_flight = None
         operation_state.failures += 1
-        step.unsure |= event.operation is Operation.STEP
-        self._go_on()
+        step.in_doubt |= event.operation is OperationKind.STEP
+        self._advance()
 
-    def _closed(self, event: Closed) -> None:
-        step, operation_state = self._at_work(event, Close)
-        operation_state.out = None
-        operation_state.closed = True
+    def _on_step_fenced(self, event: StepFenced) -> None:
+        step, operation_state = self._find_in_flight(event, FenceStep)
+        operation_state.in_flight = None
+        operation_state.fenced = True
         self._clock_ms = max(self._clock_ms, event.clock_ms)
-        if event.operation is Operation.STEP:
+        if event.operation is OperationKind.STEP:
             step.result = event.result
         elif event.result is not None and not step.undone:
-            self._note(CompensationEnded(step.id))
-        self._go_on()
+            self._record(CompensationEnded(step.id))
+        self._advance()
 
-    def _child_noted(self, event: ChildNoted) -> None:
+    def _on_child_reported(self, event: ChildReported) -> None:
         record = event.record
-        if record.step not in self.course.steps:
-            raise self._refuse(event)
+        if record.step not in self.journal_state.steps:
+            raise self._illegal_input(event)
         if isinstance(record, ChildLinked):
-            if should_record(self.course, record):
-                self._note(record)
-        elif self.course.children.is_attached((record.step, record.saga)):
-            self._note(record)
-        self._go_on()
+            if should_record(self.journal_state, record):
+                self._record(record)
+        elif self.journal_state.children.is_attached((record.step, record.saga)):
+            self._record(record)
+        self._advance()
 
-    def _marker_needed(self, event: MarkerNeeded) -> None:
-        self._note_marker()
-        self._go_on()
+    def _on_marker_needed(self, event: MarkerNeeded) -> None:
+        self._record_marker()
+        self._advance()
 
-    def _note_marker(self) -> None:
-        is_ending = bool(self._sent) and isinstance(self._sent[-1], Done)
-        if not (self.course.has_marker or is_ending):
-            self._note(FormatMarker())
+    def _record_marker(self) -> None:
+        is_ending = bool(self._appending) and isinstance(self._appending[-1], SagaFinished)
+        if not (self.journal_state.has_marker or is_ending):
+            self._record(FormatMarker())
 
-    def _at_work(self, event: StepAnswered | NotNow | Closed, *actions: type) -> tuple[Step, Work]:
-        step = self.course.steps.get(event.step)
-        operation_state = None if step is None else step.of(event.operation)
-        if step is None or operation_state is None or not isinstance(operation_state.out, actions):
-            raise self._refuse(event)
-        self.course.step(event.step)
+    def _find_in_flight(
+        self, event: CallCompleted | CallDeferred | StepFenced, *actions: type
+    ) -> tuple[StepState, StepOperation]:
+        step = self.journal_state.steps.get(event.step)
+        operation_state = None if step is None else step.get_operation(event.operation)
+        if (
+            step is None
+            or operation_state is None
+            or not isinstance(operation_state.in_flight, actions)
+        ):
+            raise self._illegal_input(event)
+        self.journal_state.touch_step(event.step)
         return step, operation_state
 
-    def _due(self, event: Due) -> None:
+    def _on_timer_due(self, event: TimerDue) -> None:
         self._clock_ms = max(self._clock_ms, event.clock_ms)
-        if self._alarms.pop(event.sleep, None) is not None:
+        if self._started_timers.pop(event.sleep, None) is not None:
             if event.sleep == DEADLINE:
-                self._is_late = True
+                self._deadline_fired = True
             else:
                 self._fire_up_to(event.sleep)
-        self._go_on()
+        self._advance()
 
     def _fire_up_to(self, sleep: StepId) -> None:
         """Queue a timer behind those due earlier, since overdue timers fire in any order."""
         due_ms = self._timers.open[sleep].due_ms
-        earlier = [key for key, ms in self._alarms.items() if ms < due_ms and key != DEADLINE]
-        for key in sorted(earlier, key=self._alarms.__getitem__):
-            del self._alarms[key]
-            self._do(Stop(key))
-            self._ready[key] = Woken()
-        self._ready[sleep] = Woken()
+        earlier = [
+            key for key, ms in self._started_timers.items() if ms < due_ms and key != DEADLINE
+        ]
+        for key in sorted(earlier, key=self._started_timers.__getitem__):
+            del self._started_timers[key]
+            self._emit(CancelOperation(key))
+            self._ready[key] = TimerElapsed()
+        self._ready[sleep] = TimerElapsed()
 
-    def _stands(self, event: EntryStands) -> None:
+    def _on_entry_recorded(self, event: EntryRecorded) -> None:
         is_own = event.entry.token == self._token
-        if event.number > self._number or (
-            is_own and event.number == self._number and not self._sent
+        if event.number > self._next_entry or (
+            is_own and event.number == self._next_entry and not self._appending
         ):
-            raise self._refuse(event)
-        if event.number < self._number:
+            raise self._illegal_input(event)
+        if event.number < self._next_entry:
             return  # already seen
-        self._number += 1
+        self._next_entry += 1
         self._read_times(event.entry)
-        appended, self._sent = self._sent, ()
+        appended, self._appending = self._appending, ()
         if is_own:
             self._confirm(event.entry)
         elif self._is_overtaken_by(event.entry):
-            self._leave()
+            self._release()
         else:
             self._pending[:0] = [
-                journal_event for journal_event in appended if not isinstance(journal_event, Done)
+                journal_event
+                for journal_event in appended
+                if not isinstance(journal_event, SagaFinished)
             ]
             for journal_event in event.entry.events:
-                self._hear(journal_event)
-        if self.phase in (Phase.FORWARD, Phase.BACKWARD):
-            self._go_on()
+                self._apply_external(journal_event)
+        if self.phase in (SagaPhase.FORWARD, SagaPhase.BACKWARD):
+            self._advance()
 
-    def _is_overtaken_by(self, entry: Entry) -> bool:
+    def _is_overtaken_by(self, entry: JournalEntry) -> bool:
         """Return whether another writer's entry means that this owner must release the saga."""
-        if any(isinstance(event, Owner) for event in entry.events):
+        if any(isinstance(event, OwnerChanged) for event in entry.events):
             return True
-        return not self._owns and not _is_message(entry)
+        return not self._is_owner and not _has_only_external_events(entry)
 
-    def _stands_parked(self, event: EntryStands) -> None:
+    def _on_entry_recorded_while_parked(self, event: EntryRecorded) -> None:
         """Release the saga once the park is durable, or once another writer has taken charge."""
-        if event.number < self._number:
+        if event.number < self._next_entry:
             return
-        self._number += 1
-        appended, self._sent = self._sent, ()
-        if _is_message(event.entry):  # an event's sender does not check whether the saga is parked
+        self._next_entry += 1
+        appended, self._appending = self._appending, ()
+        if _has_only_external_events(
+            event.entry
+        ):  # an event's sender does not check whether the saga is parked
             self._pending[:0] = appended
-        if self._pending and (event.entry.token == self._token or _is_message(event.entry)):
-            self._write()
+        if self._pending and (
+            event.entry.token == self._token or _has_only_external_events(event.entry)
+        ):
+            self._flush()
         else:
-            self._leave(self.course.parked)
+            self._release(self.journal_state.parked)
 
-    def _confirm(self, entry: Entry) -> None:
+    def _confirm(self, entry: JournalEntry) -> None:
         """Handle a durable entry of this owner: the operations that it starts may now run."""
-        self._stood += len(entry.events)
+        self._durable_count += len(entry.events)
         for event in entry.events:
             match event:
-                case Ended():
+                case StepEnded():
                     pass  # already delivered to the saga function
-                case Owner():
-                    self._owns = True
-                case Started(step, attempt=attempt):
-                    self.course.step(step).work.stand(attempt)
-                case Retried(step, operation, attempt):
-                    self.course.work(step, operation).stand(attempt)
+                case OwnerChanged():
+                    self._is_owner = True
+                case StepStarted(step, attempt=attempt):
+                    self.journal_state.touch_step(step).forward.mark_durable(attempt)
+                case AttemptRetried(step, operation, attempt):
+                    self.journal_state.touch_operation(step, operation).mark_durable(attempt)
                 case CompensationStarted(step, attempt=attempt):
-                    self.course.work(step, Operation.COMPENSATION).stand(attempt)
+                    self.journal_state.touch_operation(
+                        step, OperationKind.COMPENSATION
+                    ).mark_durable(attempt)
                 case ChildLinked(step, saga):
-                    self.course.children.written.add((step, saga))
+                    self.journal_state.children.written.add((step, saga))
                 case FormatMarker():
-                    self.course.is_marker_written = True
-                case Done():
-                    self.course.apply(event, standing=True)
-                    self.phase = Phase.ENDED
-                    self._do(Tell(event))
+                    self.journal_state.is_marker_written = True
+                case SagaFinished():
+                    self.journal_state.apply(event, durable=True)
+                    self.phase = SagaPhase.ENDED
+                    self._emit(ReportOutcome(event))
 
-    def _hear(self, event: JournalEvent) -> None:
+    def _apply_external(self, event: JournalEvent) -> None:
         """Apply a durable event that does not involve the saga function, such as an operator's."""
-        self.course.apply(event, standing=True)
+        self.journal_state.apply(event, durable=True)
         match event:
-            case Skipped(step) if self.course.skipped and self.course.skipped[-1] is event:
-                self._stop_compensating(self.course.step(step))
-                if self.phase is Phase.FORWARD:
+            case CompensationSkipped(step) if (
+                self.journal_state.skipped and self.journal_state.skipped[-1] is event
+            ):
+                self._stop_compensating(self.journal_state.touch_step(step))
+                if self.phase is SagaPhase.FORWARD:
                     # The skipped step's effect remains, so the saga must not complete normally.
-                    self._go_back(Cause("Skipped", f"{event.by}: {event.reason}"))
-            case CancelRequested() if self.phase is Phase.FORWARD:
-                pivot = self.course.pivot
-                if pivot is None or not pivot.work.stands:
-                    self._go_back(_cancelled(event))
-            case Compensating() if self.phase is Phase.FORWARD:  # requested by an operator
-                self._turn_back()
+                    self._start_compensation(
+                        CompensationCause("Skipped", f"{event.by}: {event.reason}")
+                    )
+            case CancelRequested() if self.phase is SagaPhase.FORWARD:
+                pivot = self.journal_state.pivot
+                if pivot is None or not pivot.forward.is_durable:
+                    self._start_compensation(_cancellation_cause(event))
+            case SagaCompensating() if self.phase is SagaPhase.FORWARD:  # requested by an operator
+                self._enter_backward_phase()
 
-    def _stop_compensating(self, step: Step) -> None:
-        if step.undo is not None and isinstance(step.undo.out, Call):
-            step.undo.out = Stop(step.id)
-            self._do(step.undo.out)
+    def _stop_compensating(self, step: StepState) -> None:
+        if step.compensation is not None and isinstance(step.compensation.in_flight, CallStep):
+            step.compensation.in_flight = CancelOperation(step.id)
+            self._emit(step.compensation.in_flight)
 
-    def _gone(self, event: Gone) -> None:
-        self._leave()
+    def _on_journal_purged(self, event: JournalPurged) -> None:
+        self._release()
 
-    def _leave(self, parked: str = "") -> None:
-        self.phase = Phase.LEFT
-        self._do(Leave(parked))
+    def _release(self, parked: str = "") -> None:
+        self.phase = SagaPhase.RELEASED
+        self._emit(ReleaseSaga(parked))
 
-    def _nothing(self, event: Event) -> None:
+    def _ignore(self, event: SagaInput) -> None:
         pass
 
     # Deriving the next actions.
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         """Make all progress that the current state allows."""
-        while self.phase is Phase.FORWARD:
-            if self._replies:
-                key, reply = self._replies.popleft()
-                self._tell(key, reply, self._time_ms)
+        while self.phase is SagaPhase.FORWARD:
+            if self._immediate_responses:
+                key, reply = self._immediate_responses.popleft()
+                self._deliver(key, reply, self._time_ms)
             elif self._held_pivots and self._outcome is None and not self._has_overdue_timeout():
                 command = self._held_pivots.pop(next(iter(self._held_pivots)))
-                self._ask_step(command, [command])
+                self._handle_step_command(command, [command])
             elif self._history:
-                self._replay()
+                self._replay_next()
             elif self._outcome is None and self._must_time_out():
-                self._look_at_the_deadline()
-            elif arrival := self._next_arrival():
-                self._give_event(*arrival)
+                self._time_out()
+            elif arrival := self._next_deliverable_event():
+                self._deliver_event(*arrival)
             elif self._ready:
-                self._give_answer()
+                self._deliver_ready()
             else:
                 if self._outcome is not None:
-                    self._judge(self._outcome)
+                    self._handle_function_outcome(self._outcome)
                 if self._must_time_out():
-                    self._look_at_the_deadline()
-                self._work()
+                    self._time_out()
+                self._schedule_work()
                 if not self._ready:
                     break
-        if self.phase is Phase.BACKWARD:
-            self._work()
-        if self.phase in (Phase.FORWARD, Phase.BACKWARD, Phase.PARKED):
-            self._write()
+        if self.phase is SagaPhase.BACKWARD:
+            self._schedule_work()
+        if self.phase in (SagaPhase.FORWARD, SagaPhase.BACKWARD, SagaPhase.PARKED):
+            self._flush()
 
-    def _judge(self, outcome: Outcome) -> None:
+    def _handle_function_outcome(self, outcome: FunctionOutcome) -> None:
         """Compensate or park the saga if its function ended with a failure."""
-        cause = outcome.cause if isinstance(outcome, Raised) else self._unheard
-        if cause is None or self.course.is_in_pivot:
+        cause = outcome.cause if isinstance(outcome, FunctionRaised) else self._unobserved_failure
+        if cause is None or self.journal_state.is_in_pivot:
             return
-        if self.course.is_past_pivot:
+        if self.journal_state.is_past_pivot:
             self._park(
                 "past the pivot nothing is compensated, but the saga function raised "
-                f"{_told(cause)}"
+                f"{_format_cause(cause)}"
             )
         else:
-            self._go_back(cause)
+            self._start_compensation(cause)
 
-    def _is_timely(self, sent: Sent) -> bool:
+    def _is_timely(self, sent: EventSent) -> bool:
         return self._deadline_ms is not None and self._sent_ms[sent.id] <= self._deadline_ms
 
     def _must_time_out(self) -> bool:
         """Return True if the saga's deadline has passed and nothing takes precedence over it."""
         deadline_ms = self._deadline_ms
-        if deadline_ms is None or not (self._is_late or self._clock_ms > deadline_ms):
+        if deadline_ms is None or not (self._deadline_fired or self._clock_ms > deadline_ms):
             return False
-        if self._sent and isinstance(self._sent[-1], Done):
+        if self._appending and isinstance(self._appending[-1], SagaFinished):
             return False
-        pivot = self.course.pivot
+        pivot = self.journal_state.pivot
         if pivot is not None and not pivot.has_ended:
             # Once its start may be in the journal, the pivot's outcome decides.
             return pivot.started in self._pending and not self._follows_timely_event
         if self._outcome is not None:
-            return not self._follows_timely_event or bool(self.course.open)
-        timely = {sent.name for sent in self.course.unheard.values() if self._is_timely(sent)}
+            return not self._follows_timely_event or bool(self.journal_state.open)
+        timely = {
+            sent.name for sent in self.journal_state.undelivered.values() if self._is_timely(sent)
+        }
         due_ms = self._timers.earliest_due_ms()
         may_await = due_ms is not None and due_ms <= deadline_ms
         return not (timely and (may_await or timely.intersection(self._awaited.values())))
 
-    def _look_at_the_deadline(self) -> None:
+    def _time_out(self) -> None:
         """Cancel the saga at its deadline. Past the pivot, the request is only recorded."""
-        if self.phase is Phase.FORWARD:
+        if self.phase is SagaPhase.FORWARD:
             self._deadline_ms = None
-            steps = [step.started.name for step in self.course.open.values() if not step.has_ended]
+            steps = [
+                step.started.name for step in self.journal_state.open.values() if not step.has_ended
+            ]
             unfinished = f", and {', '.join(dict.fromkeys(steps))} had not ended" if steps else ""
             request = CancelRequested(
                 DEADLINE, f"it took longer than {self._timeout:.10g} s{unfinished}"
             )
-            self._note(request)
-            if not self.course.is_past_pivot:
-                self._go_back(_cancelled(request))
+            self._record(request)
+            if not self.journal_state.is_past_pivot:
+                self._start_compensation(_cancellation_cause(request))
 
-    def _go_back(self, cause: Cause) -> None:
-        self._turn_back()
-        self._note(Compensating(cause))
+    def _start_compensation(self, cause: CompensationCause) -> None:
+        self._enter_backward_phase()
+        self._record(SagaCompensating(cause))
 
-    def _turn_back(self) -> None:
+    def _enter_backward_phase(self) -> None:
         """Stop running the saga function, and withdraw the steps whose start is still buffered."""
-        self.phase = Phase.BACKWARD
+        self.phase = SagaPhase.BACKWARD
         for event in self._pending:
-            if isinstance(event, Started):
-                self.course.withdraw(event.step)
-                self._stood += 1
-        self._pending = [pending for pending in self._pending if not isinstance(pending, Started)]
-        for step in self.course.open.values():
-            step.close_after = None
-        self._child_stops.forget_positions()
-        for sleep in self._alarms:
-            self._do(Stop(sleep))
-        self._alarms.clear()
-        self._sleeps.clear()
+            if isinstance(event, StepStarted):
+                self.journal_state.withdraw(event.step)
+                self._durable_count += 1
+        self._pending = [
+            pending for pending in self._pending if not isinstance(pending, StepStarted)
+        ]
+        for step in self.journal_state.open.values():
+            step.fence_after = None
+        self._child_stops.discard_waiting()
+        for sleep in self._started_timers:
+            self._emit(CancelOperation(sleep))
+        self._started_timers.clear()
+        self._timers_to_start.clear()
         self._awaited.clear()
         self._history.clear()
         self._ready.clear()
 
     def _park(self, reason: str) -> None:
         self._history.clear()
-        if self._was_parked == reason and not self._owns:
-            return self._leave(reason)  # the journal already records this reason
-        self._note(Parked(reason))
-        self.phase = Phase.PARKED
+        if self._last_park_reason == reason and not self._is_owner:
+            return self._release(reason)  # the journal already records this reason
+        self._record(SagaParked(reason))
+        self.phase = SagaPhase.PARKED
         return None
 
-    def _work(self) -> None:
+    def _schedule_work(self) -> None:
         """Emit the actions that are due and not yet in flight."""
-        if self._sleeps and self.phase is Phase.FORWARD:
+        if self._timers_to_start and self.phase is SagaPhase.FORWARD:
             self._save_timers()
-            for sleep, due_ms in self._sleeps.items():
-                self._do(Sleep(sleep, due_ms))
-            self._alarms |= self._sleeps
-            self._sleeps.clear()
-        if self.phase is Phase.FORWARD and self._outcome is None and not self.course.open:
-            self._say_what_is_waited_for()
-        if not self._owns:
+            for sleep, due_ms in self._timers_to_start.items():
+                self._emit(StartTimer(sleep, due_ms))
+            self._started_timers |= self._timers_to_start
+            self._timers_to_start.clear()
+        if (
+            self.phase is SagaPhase.FORWARD
+            and self._outcome is None
+            and not self.journal_state.open
+        ):
+            self._record_idle()
+        if not self._is_owner:
             return
-        is_backward = self.phase is Phase.BACKWARD
-        for step in self.course.stir():
+        is_backward = self.phase is SagaPhase.BACKWARD
+        for step in self.journal_state.take_dirty():
             if is_backward and step.undone:
                 continue
-            if step.id in self.course.children.attached:
-                stopped = children_to_stop(self.course, step, *next_move(self.course, step))
-                self._child_stops.add(stopped, self._noted)
-            if not step.has_ended or (is_backward and step.undo is not None):
-                self._work_on(step)
-        for step in self.course.compensable() if is_backward else ():
-            self._note(CompensationStarted(step.id, step.result))
-        for link in self._child_stops.take_due(self._stood):
-            self._do(StopChild(link))
+            if step.id in self.journal_state.children.attached:
+                stopped = children_to_stop(
+                    self.journal_state, step, *next_action(self.journal_state, step)
+                )
+                self._child_stops.add(stopped, self._recorded_count)
+            if not step.has_ended or (is_backward and step.compensation is not None):
+                self._advance_step(step)
+        for step in self.journal_state.take_compensable() if is_backward else ():
+            self._record(CompensationStarted(step.id, step.result))
+        for link in self._child_stops.take_due(self._durable_count):
+            self._emit(StopChild(link))
 
-    def _say_what_is_waited_for(self) -> None:
+    def _record_idle(self) -> None:
         """Record for operators what the function waits for, unless it is only a short sleep."""
-        due = [due_ms for sleep, due_ms in self._alarms.items() if sleep != DEADLINE]
-        idle = Resting(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
+        due = [due_ms for sleep, due_ms in self._started_timers.items() if sleep != DEADLINE]
+        idle = SagaIdle(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
         time_ms = max(self._time_ms, self._clock_ms)
-        is_long = bool(idle.events) or (due and min(due) - time_ms >= REST_MS_MIN)
-        if is_long and idle != self.course.resting:
-            self._note(idle)
+        is_long = bool(idle.events) or (due and min(due) - time_ms >= MIN_IDLE_MS)
+        if is_long and idle != self.journal_state.idle:
+            self._record(idle)
 
-    def _work_on(self, step: Step) -> None:
-        action, response = next_move(self.course, step)
-        if action is Move.WAIT or waits_for_children(self.course, step, action, response):
+    def _advance_step(self, step: StepState) -> None:
+        action, response = next_action(self.journal_state, step)
+        if action is NextAction.WAIT or waits_for_children(
+            self.journal_state, step, action, response
+        ):
             return
-        is_compensating = step.undo is not None
-        operation = Operation.COMPENSATION if is_compensating else Operation.STEP
-        operation_state = step.undo or step.work
+        is_compensating = step.compensation is not None
+        operation = OperationKind.COMPENSATION if is_compensating else OperationKind.STEP
+        operation_state = step.compensation or step.forward
         match action:
-            case Move.CALL:
+            case NextAction.CALL:
                 self._call(step, operation, operation_state)
-            case Move.END if self.phase is Phase.BACKWARD:
-                self._note(CompensationEnded(step.id, needed=False))
-            case Move.END if response is not None:
+            case NextAction.END if self.phase is SagaPhase.BACKWARD:
+                self._record(CompensationEnded(step.id, needed=False))
+            case NextAction.END if response is not None:
                 self._ready[step.id] = response
-            case Move.CLOSE:
-                self._close(step, operation, operation_state)
-            case Move.RETRY:
-                self._note(Retried(step.id, operation))
-            case Move.STOP:
-                operation_state.out = Stop(step.id)
-                self._do(operation_state.out)
-            case Move.COMPENSATE:
-                outcome = None if self.phase is Phase.BACKWARD else response
-                self._note(CompensationStarted(step.id, step.result, answer=outcome))
+            case NextAction.FENCE:
+                self._fence(step, operation, operation_state)
+            case NextAction.RETRY:
+                self._record(AttemptRetried(step.id, operation))
+            case NextAction.STOP:
+                operation_state.in_flight = CancelOperation(step.id)
+                self._emit(operation_state.in_flight)
+            case NextAction.COMPENSATE:
+                outcome = None if self.phase is SagaPhase.BACKWARD else response
+                self._record(CompensationStarted(step.id, step.result, outcome=outcome))
 
-    def _call(self, step: Step, operation: Operation, operation_state: Work) -> None:
+    def _call(
+        self, step: StepState, operation: OperationKind, operation_state: StepOperation
+    ) -> None:
         operation_state.called = True
-        result = step.result if operation is Operation.COMPENSATION else None
-        operation_state.out = Call(
+        result = step.result if operation is OperationKind.COMPENSATION else None
+        operation_state.in_flight = CallStep(
             step.started, operation, operation_state.attempt, result, operation_state.failures
         )
-        self._do(operation_state.out)
+        self._emit(operation_state.in_flight)
 
-    def _close(self, step: Step, operation: Operation, operation_state: Work) -> None:
+    def _fence(
+        self, step: StepState, operation: OperationKind, operation_state: StepOperation
+    ) -> None:
         """Fence a step once the reason is durable; otherwise a new owner would call it again."""
-        if step.close_after is None:
-            step.close_after = self._noted
-        if self._stood >= step.close_after:
-            step.close_after = None
-            operation_state.out = Close(step.started, operation, operation_state.attempt)
-            self._do(operation_state.out)
+        if step.fence_after is None:
+            step.fence_after = self._recorded_count
+        if self._durable_count >= step.fence_after:
+            step.fence_after = None
+            operation_state.in_flight = FenceStep(step.started, operation, operation_state.attempt)
+            self._emit(operation_state.in_flight)
         else:
-            self.course.step(step.id)  # keep it dirty
+            self.journal_state.touch_step(step.id)  # keep it dirty
 
     # Writing the journal.
 
-    def _note(self, event: JournalEvent) -> None:
+    def _record(self, event: JournalEvent) -> None:
         """Apply an event and buffer it for the next append."""
-        self.course.apply(event, standing=False)
+        self.journal_state.apply(event, durable=False)
         self._pending.append(event)
-        self._noted += 1
+        self._recorded_count += 1
 
-    def _write(self) -> None:
+    def _flush(self) -> None:
         """Append as many buffered events as fit in an entry, unless an append is in flight."""
-        if self._sent:
+        if self._appending:
             return
-        events = self._pending[:EVENTS_MAX]
-        self._pending = self._pending[EVENTS_MAX:]
-        done = None if self._pending else self._done()
+        events = self._pending[:MAX_EVENTS_PER_ENTRY]
+        self._pending = self._pending[MAX_EVENTS_PER_ENTRY:]
+        done = None if self._pending else self._final_event()
         if done is not None:
             events.append(done)
         if events:
-            self._sent = tuple(events)
-            self._do(Append(self._number, self._sent))
+            self._appending = tuple(events)
+            self._emit(AppendEntry(self._next_entry, self._appending))
 
-    def _done(self) -> Done | None:
+    def _final_event(self) -> SagaFinished | None:
         """Return the saga's final event if no work remains, or None."""
-        if self.phase is Phase.FORWARD and isinstance(self._outcome, Returned):
-            if not self.course.open and self._unheard is None:
-                return Done(State.COMPLETED, self._outcome.value)
-        elif self.phase is Phase.BACKWARD and self.course.is_undone:
-            skipped = (*self.course.skipped, *self.course.children.skipped)
-            state = State.FAILED_TO_COMPENSATE if skipped else State.COMPENSATED
-            return Done(state, cause=self.course.cause, skipped=skipped)
+        if self.phase is SagaPhase.FORWARD and isinstance(self._outcome, FunctionReturned):
+            if not self.journal_state.open and self._unobserved_failure is None:
+                return SagaFinished(SagaState.COMPLETED, self._outcome.value)
+        elif self.phase is SagaPhase.BACKWARD and self.journal_state.is_undone:
+            skipped = (*self.journal_state.skipped, *self.journal_state.children.skipped)
+            state = SagaState.FAILED_TO_COMPENSATE if skipped else SagaState.COMPENSATED
+            return SagaFinished(state, cause=self.journal_state.cause, skipped=skipped)
         return None
 
-    def _do(self, action: Action) -> None:
+    def _emit(self, action: SagaAction) -> None:
         self._actions.append(action)
 
-    def _refuse(self, event: Event) -> ProtocolError:
+    def _illegal_input(self, event: SagaInput) -> ProtocolError:
         return ProtocolError(f"{event!r} is illegal for {self!r}")
 
     def __repr__(self) -> str:
-        steps = self.course.steps.values()
+        steps = self.journal_state.steps.values()
         ended = sum(step.has_ended for step in steps)
-        return f"<Saga {self.phase} entry {self._number}, {ended}/{len(steps)} steps ended>"
+        return f"<Saga {self.phase} entry {self._next_entry}, {ended}/{len(steps)} steps ended>"
 
 
-_OF_THE_FUNCTION = (Started, Ended, Slept, Version, Awaited, Received)
+_FUNCTION_EVENTS = (StepStarted, StepEnded, TimerFired, VersionChosen, EventAwaited, EventReceived)
 
 
-def _is_message(entry: Entry) -> bool:
+def _has_only_external_events(entry: JournalEntry) -> bool:
     """Return whether the entry only sends events, and so comes from no owner or operator."""
-    return all(isinstance(event, Sent) for event in entry.events)
+    return all(isinstance(event, EventSent) for event in entry.events)
 
 
-def _is_of_the_deadline(event: JournalEvent) -> bool:
+def _is_deadline_cancellation(event: JournalEvent) -> bool:
     return isinstance(event, CancelRequested) and event.by == DEADLINE
 
 
-def _cancelled(request: CancelRequested) -> Cause:
-    return Cause("Cancelled", f"{request.by}: {request.reason}")
+def _cancellation_cause(request: CancelRequested) -> CompensationCause:
+    return CompensationCause("Cancelled", f"{request.by}: {request.reason}")
 
 
-def _told(cause: Cause) -> str:
+def _format_cause(cause: CompensationCause) -> str:
     return ": ".join(filter(None, (cause.error or cause.step, cause.message)))
 
 
-def _call(step: Started | StepAsked) -> str:
-    return f"step {step.name} with {to_text(step.arguments):.{SHOWN_MAX}}"
+def _format_call(step: StepStarted | StepCommand) -> str:
+    return f"step {step.name} with {to_text(step.arguments):.{MAX_ARGUMENT_CHARACTERS}}"
 
 
-def _shown(event: JournalEvent) -> str:
+def _format_event(event: JournalEvent) -> str:
     match event:
-        case Started():
-            return _call(event)
-        case Ended(step, response):
+        case StepStarted():
+            return _format_call(event)
+        case StepEnded(step, response):
             return f"{type(response).__name__} of step {step}"
-        case Slept(sleep):
+        case TimerFired(sleep):
             return f"the end of sleep {sleep}"
-        case Version(_, name):
+        case VersionChosen(_, name):
             return f"the version check {name!r}"
-        case Awaited(_, name):
+        case EventAwaited(_, name):
             return f"the wait for event {name}"
-        case Received(_, (name, _)):
+        case EventReceived(_, (name, _)):
             return f"event {name}"
     return type(event).__name__
 
 
-_S = Saga
+_S = SagaStateMachine
 
-RULES: dict[tuple[Phase, type], Callable[..., None]] = {
-    (Phase.NEW, Opened): _S._opened,
+RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
+    (SagaPhase.NEW, JournalLoaded): _S._on_journal_loaded,
     # No other input is accepted until the activation has ended.
-    (Phase.TURNING, Turned): _S._turned,
-    (Phase.TURNING, Unfit): _S._unfit,
-    (Phase.FORWARD, StepAnswered): _S._answered,
-    (Phase.FORWARD, NotNow): _S._not_now,
-    (Phase.FORWARD, Closed): _S._closed,
-    (Phase.FORWARD, ChildNoted): _S._child_noted,
-    (Phase.FORWARD, MarkerNeeded): _S._marker_needed,
-    (Phase.FORWARD, Due): _S._due,
-    (Phase.FORWARD, EntryStands): _S._stands,
-    (Phase.FORWARD, Gone): _S._gone,
+    (SagaPhase.IN_FUNCTION, ActivationCompleted): _S._on_activation_completed,
+    (SagaPhase.IN_FUNCTION, ActivationFailed): _S._on_activation_failed,
+    (SagaPhase.FORWARD, CallCompleted): _S._on_call_completed,
+    (SagaPhase.FORWARD, CallDeferred): _S._on_call_deferred,
+    (SagaPhase.FORWARD, StepFenced): _S._on_step_fenced,
+    (SagaPhase.FORWARD, ChildReported): _S._on_child_reported,
+    (SagaPhase.FORWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.FORWARD, TimerDue): _S._on_timer_due,
+    (SagaPhase.FORWARD, EntryRecorded): _S._on_entry_recorded,
+    (SagaPhase.FORWARD, JournalPurged): _S._on_journal_purged,
     # ActivationCompleted is absent: a compensating saga never runs its function again.
-    (Phase.BACKWARD, StepAnswered): _S._answered,
-    (Phase.BACKWARD, NotNow): _S._not_now,
-    (Phase.BACKWARD, Closed): _S._closed,
-    (Phase.BACKWARD, ChildNoted): _S._child_noted,
-    (Phase.BACKWARD, MarkerNeeded): _S._marker_needed,
-    (Phase.BACKWARD, Due): _S._nothing,
-    (Phase.BACKWARD, EntryStands): _S._stands,
-    (Phase.BACKWARD, Gone): _S._gone,
-    (Phase.PARKED, StepAnswered): _S._nothing,
-    (Phase.PARKED, NotNow): _S._nothing,
-    (Phase.PARKED, Closed): _S._nothing,
-    (Phase.PARKED, ChildNoted): _S._nothing,
-    (Phase.PARKED, MarkerNeeded): _S._nothing,
-    (Phase.PARKED, Due): _S._nothing,
-    (Phase.PARKED, EntryStands): _S._stands_parked,
-    (Phase.PARKED, Gone): _S._gone,
+    (SagaPhase.BACKWARD, CallCompleted): _S._on_call_completed,
+    (SagaPhase.BACKWARD, CallDeferred): _S._on_call_deferred,
+    (SagaPhase.BACKWARD, StepFenced): _S._on_step_fenced,
+    (SagaPhase.BACKWARD, ChildReported): _S._on_child_reported,
+    (SagaPhase.BACKWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.BACKWARD, TimerDue): _S._ignore,
+    (SagaPhase.BACKWARD, EntryRecorded): _S._on_entry_recorded,
+    (SagaPhase.BACKWARD, JournalPurged): _S._on_journal_purged,
+    (SagaPhase.PARKED, CallCompleted): _S._ignore,
+    (SagaPhase.PARKED, CallDeferred): _S._ignore,
+    (SagaPhase.PARKED, StepFenced): _S._ignore,
+    (SagaPhase.PARKED, ChildReported): _S._ignore,
+    (SagaPhase.PARKED, MarkerNeeded): _S._ignore,
+    (SagaPhase.PARKED, TimerDue): _S._ignore,
+    (SagaPhase.PARKED, EntryRecorded): _S._on_entry_recorded_while_parked,
+    (SagaPhase.PARKED, JournalPurged): _S._on_journal_purged,
 }
 """The handler of every legal pair of phase and input. The final phases ignore late inputs."""
 
-for _phase in (Phase.ENDED, Phase.LEFT):
+for _phase in (SagaPhase.ENDED, SagaPhase.RELEASED):
     RULES |= {
-        (_phase, event): _S._nothing
+        (_phase, event): _S._ignore
         for event in (
-            StepAnswered,
-            NotNow,
-            Closed,
-            ChildNoted,
+            CallCompleted,
+            CallDeferred,
+            StepFenced,
+            ChildReported,
             MarkerNeeded,
-            Due,
-            EntryStands,
-            Gone,
+            TimerDue,
+            EntryRecorded,
+            JournalPurged,
         )
     }

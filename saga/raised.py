@@ -13,25 +13,25 @@ import msgspec
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
-    LockNotTaken,
+    LockTimeout,
     SagaCompensated,
     StepFailed,
     TransactionError,
 )
-from syncpoint.saga.carried import Kept, make_again, take_apart, text_of
-from syncpoint.saga.model import Cause, StepFailure
-from syncpoint.saga.values import VALUE_BYTES_MAX
+from syncpoint.saga.carried import ExceptionPayload, from_payload, safe_str, to_payload
+from syncpoint.saga.model import CompensationCause, StepFailure
+from syncpoint.saga.values import MAX_VALUE_BYTES
 
-INDEFINITE = (TimeoutError, ConnectionError, TransactionError)
+INDEFINITE_ERRORS = (TimeoutError, ConnectionError, TransactionError)
 """Exceptions that leave it unknown whether a step took effect.
 
 Two subclasses are definite: `SagaCompensated`, which is final for its saga id, and `LockTimeout`.
 """
 
-_decoder = msgspec.json.Decoder(Kept)
+_decoder = msgspec.json.Decoder(ExceptionPayload)
 
 
-class Declared:
+class DeclaredErrorCodec:
     """Codec for the exceptions that one step declares in `errors`."""
 
     def __init__(self, classes: Iterable[type[Exception]], step: str) -> None:
@@ -49,11 +49,11 @@ class Declared:
 
     def encode(self, error: Exception) -> bytes:
         """Encode an exception; only its message if it is too large or cannot be reconstructed."""
-        data = msgspec.json.encode(take_apart(error))
-        if len(data) <= VALUE_BYTES_MAX and isinstance(self.decode(data), type(error)):
+        data = msgspec.json.encode(to_payload(error))
+        if len(data) <= MAX_VALUE_BYTES and isinstance(self.decode(data), type(error)):
             return data
-        text = msgspec.Raw(msgspec.json.encode(text_of(error)))
-        return msgspec.json.encode(Kept(type(error).__name__, [text], {}))
+        text = msgspec.Raw(msgspec.json.encode(safe_str(error)))
+        return msgspec.json.encode(ExceptionPayload(type(error).__name__, [text], {}))
 
     def decode(self, data: bytes) -> Exception:
         """Reconstruct an exception with its class, arguments and attributes.
@@ -61,58 +61,65 @@ class Declared:
         Return `StepFailed` instead if the class is no longer declared or reconstruction fails.
         """
         payload = _decoder.decode(data)
-        kind = next((cls for cls in _family(self.classes) if cls.__name__ == payload.error), None)
+        kind = next(
+            (cls for cls in _with_subclasses(self.classes) if cls.__name__ == payload.error), None
+        )
         try:
             if kind is not None:
-                return make_again(kind, payload)
+                return from_payload(kind, payload)
         except Exception:  # the exception's own code may raise
             pass
         return StepFailed(payload.error, payload.text)
 
 
 def _is_indefinite(kind: type[Exception]) -> bool:
-    if issubclass(kind, SagaCompensated | LockNotTaken):
+    if issubclass(kind, SagaCompensated | LockTimeout):
         return False
     return any(
-        issubclass(indefinite, kind) or issubclass(kind, indefinite) for indefinite in INDEFINITE
+        issubclass(indefinite, kind) or issubclass(kind, indefinite)
+        for indefinite in INDEFINITE_ERRORS
     )
 
 
-def read_declared(data: bytes) -> str:
+def format_declared_error(data: bytes) -> str:
     """Format an encoded declared error as name and message, without needing its class."""
     payload = _decoder.decode(data)
     return ": ".join([payload.error, *([payload.text] if payload.args else [])])
 
 
-def failure_of(error: BaseException) -> StepFailure:
+def to_step_failure(error: BaseException) -> StepFailure:
     """Convert an undeclared exception to its journal form."""
-    error = _alone(error)
-    return StepFailure(type(error).__name__, text_of(error))
+    error = _unwrap_group(error)
+    return StepFailure(type(error).__name__, safe_str(error))
 
 
-def cause_of(error: BaseException, declaring: Iterable[tuple[str, Declared]]) -> Cause:
+def to_cause(
+    error: BaseException, declaring: Iterable[tuple[str, DeclaredErrorCodec]]
+) -> CompensationCause:
     """Convert a saga function's exception to a compensation cause.
 
     `declaring` holds the names and codecs of the steps that have raised declared errors in this
     run.
     """
-    error = _alone(error)
+    error = _unwrap_group(error)
     if isinstance(error, StepFailed):
-        return Cause(error.error, error.message)
+        return CompensationCause(error.error, error.message)
     for step, declared in declaring:
         if isinstance(error, declared.classes):
-            return Cause(type(error).__name__, text_of(error), step, declared.encode(error))
-    return Cause(type(error).__name__, text_of(error))
+            return CompensationCause(
+                type(error).__name__, safe_str(error), step, declared.encode(error)
+            )
+    return CompensationCause(type(error).__name__, safe_str(error))
 
 
-def _alone(error: BaseException) -> BaseException:
+def _unwrap_group(error: BaseException) -> BaseException:
     """Unwrap exception groups with a single member, as `TaskGroup` raises when one task fails."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
-def _family(classes: Sequence[type[Exception]]) -> Iterator[type[Exception]]:
+def _with_subclasses(classes: Sequence[type[Exception]]) -> Iterator[type[Exception]]:
     for cls in classes:
         yield cls
-        yield from _family(cls.__subclasses__())
+        yield from _with_subclasses(cls.__subclasses__())

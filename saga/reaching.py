@@ -23,7 +23,12 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.patches import Patch
-from syncpoint.coordinator.runtime.places import OURS, frames, package_of, shown
+from syncpoint.coordinator.runtime.places import (
+    SYNCPOINT_PACKAGES,
+    format_frame,
+    get_package,
+    iter_frames,
+)
 from syncpoint.coordinator.runtime.process_hooks import ProcessHook
 from syncpoint.coordinator.transaction.unawaited import GC_HOOK, is_collecting
 
@@ -45,26 +50,28 @@ _ENTRY_POINTS = {
 }
 """Functions that every request of a library passes through, by module."""
 
-_ON_THE_WAY = (
+_EXEMPT_MODULES = (
     *("logging.", "structlog.", "loguru.", "opentelemetry.sdk.", "opentelemetry.exporter."),
     *("importlib.", "platform.", "uuid.", "ctypes.util.", "diskcache."),
 )
-_BETWEEN = OURS | {"asyncio", "contextlib", "threading", "concurrent"}
-_LIBRARIES = tuple({path for name, path in sysconfig.get_paths().items() if name.endswith("lib")})
+_INFRASTRUCTURE_PACKAGES = SYNCPOINT_PACKAGES | {"asyncio", "contextlib", "threading", "concurrent"}
+_LIBRARY_PATHS = tuple(
+    {path for name, path in sysconfig.get_paths().items() if name.endswith("lib")}
+)
 
 
-class _Lent(threading.local):
+class _PoolThreadState(threading.local):
     """The event loop of the saga function for which a pool thread is working."""
 
     loop: Any = None
 
 
-_lent = _Lent()
+_pool_thread = _PoolThreadState()
 _checked_events: set[str] = set()
 """Empty while detection is off, because Python cannot remove an audit hook."""
 
 
-def watch() -> None:
+def start_detection() -> None:
     """Start detection if it is enabled, and cover libraries imported since the last call."""
     _IO_HOOK.install_if_enabled()
 
@@ -93,7 +100,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         loop = _saga_loop()
         if loop is not None and not _is_allowed(event, args[0]):
             try:
-                _refuse(loop, event)
+                _reject_io(loop, event)
             except ConfigurationError:
                 if event == "socket.connect":
                     args[0].close()  # callers such as create_connection only close it on OSError
@@ -102,7 +109,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 
 def _saga_loop() -> Any:
     """Return the loop of the saga function that this thread works for, if detection is on."""
-    loop = asyncio_compat.running_loop() or _lent.loop
+    loop = asyncio_compat.running_loop() or _pool_thread.loop
     return loop if _checked_events and getattr(loop, "saga_function", None) is not None else None
 
 
@@ -110,7 +117,7 @@ def _guarded(display_name: str, function: Callable[..., Any]) -> Callable[..., A
     def call(*args: Any, **options: Any) -> Any:
         loop = _saga_loop()
         if loop is not None:
-            _refuse(loop, display_name)
+            _reject_io(loop, display_name)
         return function(*args, **options)
 
     async def call_later(*args: Any, **options: Any) -> Any:
@@ -120,24 +127,24 @@ def _guarded(display_name: str, function: Callable[..., Any]) -> Callable[..., A
     return call_later if iscoroutinefunction(function) else call
 
 
-def _lending(submit: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `ThreadPoolExecutor.submit` to attribute the submitted work to the saga function."""
 
     def call(pool: Any, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         loop = _saga_loop()
-        if loop is not None and not _is_on_the_way(_inside()):
-            function = partial(_work_for, loop, function)
+        if loop is not None and not _is_exempt(_saga_frames()):
+            function = partial(_run_for_saga, loop, function)
         return submit(pool, function, *args, **options)
 
     return call
 
 
-def _work_for(loop: Any, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-    _lent.loop = loop
+def _run_for_saga(loop: Any, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    _pool_thread.loop = loop
     try:
         return function(*args, **options)
     finally:
-        _lent.loop = None
+        _pool_thread.loop = None
 
 
 def _is_allowed(event: str, target: Any) -> bool:
@@ -148,48 +155,54 @@ def _is_allowed(event: str, target: Any) -> bool:
     return event == "sqlite3.connect" and is_path and ":memory:" in os.fsdecode(target)
 
 
-def _inside() -> list[FrameType]:
+def _saga_frames() -> list[FrameType]:
     """Return the frames of the saga function and of everything that it has called."""
     return list(
-        takewhile(lambda frame: frame.f_globals.get("__name__") != "syncpoint.saga.loop", frames())
+        takewhile(
+            lambda frame: frame.f_globals.get("__name__") != "syncpoint.saga.loop", iter_frames()
+        )
     )
 
 
-def _is_on_the_way(stack: list[FrameType]) -> bool:
+def _is_exempt(stack: list[FrameType]) -> bool:
     return is_collecting() or any(
-        f"{frame.f_globals.get('__name__')}.".startswith(_ON_THE_WAY) for frame in stack
+        f"{frame.f_globals.get('__name__')}.".startswith(_EXEMPT_MODULES) for frame in stack
     )
 
 
-def _refuse(loop: Any, operation: str) -> None:
+def _reject_io(loop: Any, operation: str) -> None:
     """Raise `ConfigurationError` naming the call and its location, unless the I/O is exempt."""
-    stack = _inside()
-    if _is_on_the_way(stack):
+    stack = _saga_frames()
+    if _is_exempt(stack):
         return
     called, location = operation, ""
-    saga_package = [package_of(caller) for caller in stack if package_of(caller) not in _BETWEEN][
-        -1:
-    ]
+    saga_package = [
+        get_package(caller)
+        for caller in stack
+        if get_package(caller) not in _INFRASTRUCTURE_PACKAGES
+    ][-1:]
     for frame in stack:
-        if package_of(frame) in saga_package or not _is_library(frame):
-            location = f" at {shown(frame)}"
+        if get_package(frame) in saga_package or not _is_library(frame):
+            location = f" at {format_frame(frame)}"
             break
-        if package_of(frame) not in _BETWEEN:
+        if get_package(frame) not in _INFRASTRUCTURE_PACKAGES:
             called = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
-    loop.reached_out = loop.reached_out or (
+    loop.io_violation = loop.io_violation or (
         f"{loop.saga_function} called {called}(){location}, outside of a step. A saga "
         "function runs "
         "again after a crash, and would do it again: call it in a function with @sagas.step, which "
         "is harmless=True if there is nothing to undo"
     )
-    if _lent.loop is not None and loop.is_dropped:
+    if _pool_thread.loop is not None and loop.is_dropped:
         return  # a pool thread outlived the function, so nothing would see the error
-    raise ConfigurationError(loop.reached_out)
+    raise ConfigurationError(loop.io_violation)
 
 
 def _is_library(frame: FrameType) -> bool:
     file = frame.f_code.co_filename
-    return package_of(frame) in _BETWEEN or file.startswith((*_LIBRARIES, "<frozen "))
+    return get_package(frame) in _INFRASTRUCTURE_PACKAGES or file.startswith(
+        (*_LIBRARY_PATHS, "<frozen ")
+    )
 
 
 _PATCHES = (
@@ -198,6 +211,6 @@ _PATCHES = (
         for module, paths in _ENTRY_POINTS.items()
         for path in paths.split()
     ),
-    Patch("concurrent.futures.thread", "ThreadPoolExecutor.submit", _lending),
+    Patch("concurrent.futures.thread", "ThreadPoolExecutor.submit", _wrap_submit),
 )
 _IO_HOOK = ProcessHook("detect_saga_io", install=_install, uninstall=_uninstall)

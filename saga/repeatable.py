@@ -27,7 +27,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga import clients
 
-_BY_OWN = {
+_FUNCTIONS_BY_REPLACEMENT = {
     "sagas.now()": (
         *(time.time, time.time_ns, time.monotonic, time.monotonic_ns, time.perf_counter),
         *(datetime.datetime.now, datetime.datetime.utcnow, datetime.datetime.today),
@@ -44,31 +44,35 @@ _BY_OWN = {
         *(socket.socket, socket.create_connection, threading.Thread),
     ),
 }
-_INSTEAD = {
-    function: replacement for replacement, functions in _BY_OWN.items() for function in functions
+_REPLACEMENTS = {
+    function: replacement
+    for replacement, functions in _FUNCTIONS_BY_REPLACEMENT.items()
+    for function in functions
 }
 
 _VARIABLE = re.compile("(LOAD|STORE)_(?:FAST|DEREF|GLOBAL)")
 """Matches the names of the instructions that access a variable."""
 
 
-def refuse_what_cannot_be_repeated(function: Callable[..., Any], display_name: str) -> None:
+def check_deterministic(function: Callable[..., Any], display_name: str) -> None:
     """Raise `ConfigurationError` naming the first nondeterministic call and its replacement."""
     code = getattr(function, "__code__", None)
     if code is None:
         return
-    names = {**vars(builtins), **function.__globals__, **_names_around(function)}
-    references = list(_named(code, names))
-    loaded_clients = clients.Clients()  # after the scan, which loads the function's own imports
+    names = {**vars(builtins), **function.__globals__, **_closure_variables(function)}
+    references = list(_referenced_names(code, names))
+    loaded_clients = (
+        clients.LoadedClients()
+    )  # after the scan, which loads the function's own imports
     for path, value in references:
-        if loaded_clients.has(value):
+        if loaded_clients.contains(value):
             raise ConfigurationError(
                 f"{display_name} uses {path}, which belongs in a step: the function runs "
                 "again after a "
                 "crash, and would do it again. Call it in a function with @sagas.step, which is "
                 "harmless=True if there is nothing to undo"
             )
-        replacement = _INSTEAD.get(value) if callable(value) and _is_hashable(value) else None
+        replacement = _REPLACEMENTS.get(value) if callable(value) and _is_hashable(value) else None
         if replacement is not None:
             raise ConfigurationError(
                 f"{display_name} uses {path}, which returns a different result when the "
@@ -77,7 +81,7 @@ def refuse_what_cannot_be_repeated(function: Callable[..., Any], display_name: s
             )
 
 
-def _names_around(function: Callable[..., Any]) -> dict[str, Any]:
+def _closure_variables(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the function's closure variables that already have a value."""
     names = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -86,7 +90,7 @@ def _names_around(function: Callable[..., Any]) -> dict[str, Any]:
     return names
 
 
-def _named(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield each dotted name that the code or its nested functions use, with its value if known.
 
     `enclosing` holds the names of the outer scopes. Imports within the code are followed too.
@@ -109,7 +113,7 @@ def _named(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any
                     value = names.get(path)
                     yield path, value
         elif instruction.opname == "IMPORT_NAME":
-            clients.load(instruction.argval)
+            clients.import_if_known(instruction.argval)
             module = sys.modules.get(instruction.argval)
             value = sys.modules.get(instruction.argval.partition(".")[0])
         elif instruction.opname == "IMPORT_FROM":
@@ -123,7 +127,7 @@ def _named(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any
             value = None
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _named(constant, names)
+            yield from _referenced_names(constant, names)
 
 
 def _is_hashable(value: object) -> bool:

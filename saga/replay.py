@@ -22,109 +22,109 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.coordinator.runtime.logs import log_event, raised_at
-from syncpoint.coordinator.runtime.shortage import RunsShort, is_short
+from syncpoint.coordinator.runtime.logs import format_traceback_locations, log_event
+from syncpoint.coordinator.runtime.shortage import ResourceExhausted, is_resource_exhaustion
 from syncpoint.coordinator.transaction import unawaited
 from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
 from syncpoint.saga import reaching
 from syncpoint.saga.context import ContextVariables, SagaContext
 from syncpoint.saga.dialogue import (
-    Abandoned,
-    Answer,
-    Arrived,
-    Asked,
-    EventAsked,
-    Outcome,
-    Raised,
-    Refused,
-    Returned,
-    StepAsked,
-    Told,
-    VersionAsked,
-    VersionIs,
-    Woken,
+    AbandonCommand,
+    CommandResponse,
+    EventCommand,
+    EventDelivered,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
+    RecordCommand,
+    SagaCommand,
+    StepCommand,
+    StepRejected,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
 )
 from syncpoint.saga.event_values import EventType
-from syncpoint.saga.loop import Loop
+from syncpoint.saga.loop import DeterministicLoop
 from syncpoint.saga.model import (
     DeclaredError,
-    GivenUp,
-    Kind,
-    Progress,
-    Result,
-    SetAside,
+    EventRejected,
+    EventValidated,
+    ProgressReported,
+    StepAbandoned,
     StepFailure,
     StepId,
-    Validated,
+    StepPolicy,
+    StepResult,
 )
-from syncpoint.saga.objects import Objects
-from syncpoint.saga.raised import Declared, cause_of
-from syncpoint.saga.thread import Thread
-from syncpoint.saga.values import RecordedByNewerCode, Value
+from syncpoint.saga.objects import InstanceRegistry
+from syncpoint.saga.raised import DeclaredErrorCodec, to_cause
+from syncpoint.saga.thread import SyncFunctionThread
+from syncpoint.saga.values import RecordedByNewerCode, RecordedValueCodec
 
 logger = logging.getLogger("syncpoint.sagas")
 
 
-class Function(Protocol):
+class SagaDefinition(Protocol):
     """The parts of `SagaFunction` that the runner uses."""
 
-    shown: str
+    display_name: str
     is_coroutine: bool
-    objects: Objects
+    instances: InstanceRegistry
 
     @property
-    def result(self) -> Value: ...
+    def result(self) -> RecordedValueCodec: ...
 
     def bind(self, arguments: bytes) -> Callable[[], Any]: ...
 
 
-class Called(Protocol):
+class StepDefinition(Protocol):
     """The parts of `StepFunction` that the runner uses."""
 
     name: str
-    kind: Kind
-    errors: Declared
-    objects: Objects
+    policy: StepPolicy
+    errors: DeclaredErrorCodec
+    instances: InstanceRegistry
 
     @property
-    def result(self) -> Value: ...
+    def result(self) -> RecordedValueCodec: ...
 
 
-class Run(Loop):
+class FunctionRunner(DeterministicLoop):
     """The event loop of one saga function, driven by responses. It does not access the log."""
 
     def __init__(
-        self, saga: Function, arguments: bytes, run: str, context: SagaContext | None = None
+        self, saga: SagaDefinition, arguments: bytes, run: str, context: SagaContext | None = None
     ) -> None:
         seed = int.from_bytes(blake2b(run.encode(), digest_size=7).digest())
-        super().__init__(saga.shown, seed)
-        self.outcome: Outcome | None = None
+        super().__init__(saga.display_name, seed)
+        self.outcome: FunctionOutcome | None = None
         """The function's outcome, once it has ended and none of its commands is outstanding."""
-        self.thread: Thread | None = None
+        self.thread: SyncFunctionThread | None = None
         """The thread of a synchronous function; None for a coroutine function."""
-        self.may_run_short = False
+        self.can_retry_on_shortage = False
         """Treat a resource shortage in the function as temporary, rather than as its outcome."""
-        self.forgotten = ""
+        self.missing_await = ""
         """Describes the first call without `await`, with its location."""
-        self.handed_out = unawaited.HandedOut()
+        self.issued_calls = unawaited.AwaitTracker()
         """The step calls made, to detect one that is stored in a variable and never awaited."""
         self._saga = saga
         self._arguments = arguments
-        self._run = run
-        self._context = context or SagaContext(ContextVariables(), saga.shown, {})
+        self._run_id = run
+        self._context = context or SagaContext(ContextVariables(), saga.display_name, {})
         self._main: asyncio.Task[Any] | None = None
-        self._waiting: dict[StepId, _Waiter] = {}
-        self._listening: dict[StepId, _Listener] = {}
+        self._waiting: dict[StepId, _ResponseFuture] = {}
+        self._listening: dict[StepId, _EventFuture] = {}
         self._occurrences: dict[str, int] = {}
-        self._declaring: dict[str, Declared] = {}
+        self._declaring: dict[str, DeclaredErrorCodec] = {}
         self._versions: dict[str, int] = {}
         self._random: Random | None = None
         self._has_warned = False
-        self._too_new: RecordedByNewerCode | None = None
+        self._newer_code_error: RecordedByNewerCode | None = None
 
     # Used by the engine.
 
-    def begin(self, clock_ms: int) -> list[Asked]:
+    def start(self, clock_ms: int) -> list[SagaCommand]:
         """Start the function at `clock_ms` and return the commands of its first activation.
 
         If a temporary shortage of threads or other resources is raised here or in `resume`, this
@@ -134,17 +134,17 @@ class Run(Loop):
             TransactionError: The arguments no longer match the annotations, or the function
                 performed I/O outside a step.
         """
-        reaching.watch()
+        reaching.start_detection()
         function = self._saga.bind(self._arguments)
         context = self._context.create()
         self.clock_ms = clock_ms
         if not self._saga.is_coroutine:
-            self.thread = context.run(Thread, self, function)
+            self.thread = context.run(SyncFunctionThread, self, function)
             function = self.thread.run
         self._main = self.create_task(function(), name=self.saga_function, context=context)
-        return self._turn()
+        return self._activate()
 
-    def answer(self, key: StepId, response: Answer, clock_ms: int) -> list[Asked]:
+    def resume(self, key: StepId, response: CommandResponse, clock_ms: int) -> list[SagaCommand]:
         """Deliver one response at `clock_ms` and return the new commands.
 
         Raises:
@@ -152,9 +152,9 @@ class Run(Loop):
             TransactionError: The function performed I/O outside a step.
         """
         self.clock_ms = max(self.clock_ms, clock_ms)
-        if isinstance(response, Woken):
-            is_awaited = self.wake(key, is_early=response.is_early)
-        elif isinstance(response, Arrived):
+        if isinstance(response, TimerElapsed):
+            is_awaited = self.fire_timer(key, is_early=response.is_early)
+        elif isinstance(response, EventDelivered):
             listener = self._listening.pop(key, None)
             is_awaited = listener is not None
             if listener is not None:
@@ -163,15 +163,15 @@ class Run(Loop):
             waiter = self._waiting.pop(key, None)
             is_awaited = waiter is not None
             if waiter is not None:
-                waiter.end(response)
+                waiter.resolve(response)
         if not is_awaited:
             raise ProtocolError(
                 f"{self.saga_function} does not wait for {key}, which was answered {response}"
             )
-        if isinstance(response, VersionIs):
-            self.is_held = False
-            self.go_on_first()
-        return self._turn()
+        if isinstance(response, VersionResponse):
+            self.is_paused = False
+            self.prioritize_last_ready()
+        return self._activate()
 
     def drop(self) -> None:
         """Abandon the execution. This happens automatically once the outcome is known."""
@@ -180,88 +180,94 @@ class Run(Loop):
         super().drop()
         self._main = None
 
-    def _turn(self) -> list[Asked]:
+    def _activate(self) -> list[SagaCommand]:
         try:
-            self.run_until_all_wait()
-            self.outcome = self._look()
+            self.run_until_blocked()
+            self.outcome = self._check_outcome()
         except ConfigurationError as error:
-            self.outcome = Raised(cause_of(error, ()))
+            self.outcome = FunctionRaised(to_cause(error, ()))
         except SystemExit:  # escapes the loop, although its task has also stored it
-            return self._turn()
-        commands, self.asked = self.asked, []
-        if self.outcome is not None or self.reached_out or self._too_new:
+            return self._activate()
+        commands, self.commands = self.commands, []
+        if self.outcome is not None or self.io_violation or self._newer_code_error:
             self.drop()
-        if self._too_new is not None:  # even if the function has caught it
-            raise self._too_new
-        if self.reached_out:  # even if the function has caught the exception
-            raise TransactionError(self.reached_out)
+        if self._newer_code_error is not None:  # even if the function has caught it
+            raise self._newer_code_error
+        if self.io_violation:  # even if the function has caught the exception
+            raise TransactionError(self.io_violation)
         return commands
 
-    def _look(self) -> Outcome | None:
+    def _check_outcome(self) -> FunctionOutcome | None:
         """Return the function's outcome if it has ended and no step is outstanding, or None."""
         main = self._main
         assert main is not None
-        if self._too_new is not None:
+        if self._newer_code_error is not None:
             return None
         if not main.done():
-            if self._waiting or self._listening or self.is_asleep:
+            if self._waiting or self._listening or self.has_timers:
                 return None
             raise ConfigurationError(
                 f"{self.saga_function} waits for something that can never happen: no step, no "
                 "event and no sleep is left that could end it"
             )
         error = asyncio.CancelledError() if main.cancelled() else main.exception()
-        if isinstance(error, RunsShort):
+        if isinstance(error, ResourceExhausted):
             raise error
-        if error is not None and self.may_run_short and is_short(error):
-            raise RunsShort(str(error) or type(error).__name__) from error
+        if error is not None and self.can_retry_on_shortage and is_resource_exhaustion(error):
+            raise ResourceExhausted(str(error) or type(error).__name__) from error
         if error is None and self._waiting:
             if not self._has_warned:
                 self._has_warned = True
                 message = "%s returned without awaiting %s: it is waited for"
                 logger.warning(message, self.saga_function, ", ".join(self._waiting))
             return None
-        error = error or self.unheard()
+        error = error or self.unretrieved_exception()
         if error is None:
-            missing_await = self.forgotten or ("" if self.has_given_up else self.handed_out.left())
+            missing_await = self.missing_await or (
+                "" if self.has_failed_task else self.issued_calls.describe_unawaited()
+            )
             error = ConfigurationError(missing_await) if missing_await else None
         if error is None:
             try:
-                return Returned(self._saga.result.encode(main.result()))
+                return FunctionReturned(self._saga.result.encode(main.result()))
             except TransactionError as encoding_error:
                 error = encoding_error
-        fields = {"run": self._run, "error": type(error).__name__, "place": raised_at(error)}
+        fields = {
+            "run": self._run_id,
+            "error": type(error).__name__,
+            "place": format_traceback_locations(error),
+        }
         message = "saga run %s: its function raised %s at %s"
         log_event(logger, logging.INFO, "raised", message, *fields.values(), **fields)
-        return Raised(cause_of(error, self._declaring.items()))
+        return FunctionRaised(to_cause(error, self._declaring.items()))
 
     # Used by the saga function.
 
-    async def perform(self, step: Called, arguments: bytes, digest: str) -> Any:
+    async def call_step(self, step: StepDefinition, arguments: bytes, digest: str) -> Any:
         """Issue a step command, and return the step's result or raise its error."""
-        if step.objects is not self._saga.objects:
+        if step.instances is not self._saga.instances:
             raise ConfigurationError(
                 f"step {step.name} was defined with another Sagas object, and {self.saga_function} "
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
         call = f"{step.name}:{digest}"
-        key = StepId(f"{call}:{self._count(call)}")
+        key = StepId(f"{call}:{self._next_occurrence(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
         context = self._context.capture(key, arguments, call_site)
-        command = StepAsked(key, step.name, arguments, step.kind, self.forgotten, context)
-        match await self._ask(key, command):
-            case Result(value):
+        command = StepCommand(key, step.name, arguments, step.policy, self.missing_await, context)
+        match await self._issue(key, command):
+            case StepResult(value):
                 try:
                     return step.result.decode(value)
                 except RecordedByNewerCode as error:
-                    self._too_new = error
+                    self._newer_code_error = error
                     raise
             case DeclaredError(value):
                 self._declaring[step.name] = step.errors
                 raise step.errors.decode(value)
             case StepFailure(error, message):
                 raise StepFailed(error, message)
-            case Refused(reason):
+            case StepRejected(reason):
                 raise ConfigurationError(reason)
             case other:
                 raise ProtocolError(f"{key} was answered {other}")
@@ -270,86 +276,86 @@ class Run(Loop):
         """Return the code version that this run follows at every check with this name."""
         if name not in self._versions:
             key = StepId(f"version:{name}")
-            self.is_held = True  # keeps the task order of a run that never checked the version
-            response = await self._ask(key, VersionAsked(key, name, newest))
-            assert isinstance(response, VersionIs)
+            self.is_paused = True  # keeps the task order of a run that never checked the version
+            response = await self._issue(key, VersionCommand(key, name, newest))
+            assert isinstance(response, VersionResponse)
             self._versions[name] = response.number
         return self._versions[name]
 
     async def event(self, name: str, expected: EventType) -> Any:
         """Wait for the named event. One with an invalid value is rejected and skipped."""
         while True:
-            self._refuse_if_dropped()
-            key = StepId(f"event:{name}:{self._count(f'event:{name}')}")
-            self.asked.append(EventAsked(key, name, expected.shape))
-            listener = self._listening[key] = _Listener(key, self)
+            self._check_not_dropped()
+            key = StepId(f"event:{name}:{self._next_occurrence(f'event:{name}')}")
+            self.commands.append(EventCommand(key, name, expected.schema))
+            listener = self._listening[key] = _EventFuture(key, self)
             delivered = await listener
-            if isinstance(delivered.outcome, SetAside):
+            if isinstance(delivered.outcome, EventRejected):
                 continue
             try:
                 return self._read_event(delivered, expected)
             except UnknownToThisCode as error:
-                self._too_new = RecordedByNewerCode(f"event {name}", error)
-                raise self._too_new from error
+                self._newer_code_error = RecordedByNewerCode(f"event {name}", error)
+                raise self._newer_code_error from error
             except CodecError as error:
-                fields = {"run": self._run, "event": name}
+                fields = {"run": self._run_id, "event": name}
                 message = "saga run %s: event %s was rejected because its value is invalid"
                 log_event(logger, logging.WARNING, "set-aside", message, *fields.values(), **fields)
-                self.asked.append(Told(SetAside(delivered.sent, str(error))))
+                self.commands.append(RecordCommand(EventRejected(delivered.sent, str(error))))
 
-    def _read_event(self, delivered: Arrived, expected: EventType) -> Any:
-        if isinstance(delivered.outcome, Validated):
+    def _read_event(self, delivered: EventDelivered, expected: EventType) -> Any:
+        if isinstance(delivered.outcome, EventValidated):
             return expected.codec.decode(delivered.outcome.value)
-        value, validated = expected.read(delivered.value, delivered.awaited_shape)
+        value, validated = expected.read(delivered.value, delivered.awaited_schema)
         if validated is not None:
-            self.asked.append(Told(Validated(delivered.sent, validated)))
+            self.commands.append(RecordCommand(EventValidated(delivered.sent, validated)))
         return value
 
-    def tell(self, progress: bytes) -> None:
+    def report_progress(self, progress: bytes) -> None:
         """Record the encoded progress value in the journal."""
-        self.asked.append(Told(Progress(progress)))
+        self.commands.append(RecordCommand(ProgressReported(progress)))
 
     def stop_listening(self, key: StepId) -> None:
         """Abandon the wait for an event."""
         if self._listening.pop(key, None) is not None:
-            self.asked.append(Abandoned(key))
+            self.commands.append(AbandonCommand(key))
 
-    def _count(self, call: str) -> int:
+    def _next_occurrence(self, call: str) -> int:
         """Count a call, and return the number of equal calls before it."""
         occurrence = self._occurrences[call] = self._occurrences.get(call, -1) + 1
         return occurrence
 
-    def _refuse_if_dropped(self) -> None:
+    def _check_not_dropped(self) -> None:
         if self.is_dropped:
             raise GeneratorExit(f"{self.saga_function} is not run any more")
 
-    def _ask(self, key: StepId, command: Asked) -> asyncio.Future[Answer]:
-        self._refuse_if_dropped()
-        waiter = self._waiting[key] = _Waiter(key, self)
-        self.asked.append(command)
+    def _issue(self, key: StepId, command: SagaCommand) -> asyncio.Future[CommandResponse]:
+        self._check_not_dropped()
+        waiter = self._waiting[key] = _ResponseFuture(key, self)
+        self.commands.append(command)
         return waiter
 
     @property
     def random(self) -> Random:
         """A generator that produces the same numbers at every replay."""
         if self._random is None:
-            self._random = Random(self._run)
+            self._random = Random(self._run_id)
         return self._random
 
 
-def _tell_run(description: str) -> None:
+def _note_missing_await(description: str) -> None:
     run = asyncio_compat.running_loop()
-    if isinstance(run, Run) and not run.is_dropped:
-        run.forgotten = run.forgotten or description
+    if isinstance(run, FunctionRunner) and not run.is_dropped:
+        run.missing_await = run.missing_await or description
 
 
-unawaited.tell(_tell_run)
+unawaited.add_listener(_note_missing_await)
 
 
-class _Waiter(asyncio.Future[Answer]):
+class _ResponseFuture(asyncio.Future[CommandResponse]):
     """Future for a step or version. If cancelled, it stays pending until the response arrives."""
 
-    def __init__(self, key: StepId, run: Run) -> None:
+    def __init__(self, key: StepId, run: FunctionRunner) -> None:
         super().__init__(loop=run)
         self._run = run
         self._key = key
@@ -360,20 +366,20 @@ class _Waiter(asyncio.Future[Answer]):
             return super().cancel(msg)
         if not self._is_abandoned:
             self._is_abandoned = True
-            self._run.asked.append(Abandoned(self._key))
+            self._run.commands.append(AbandonCommand(self._key))
         return True
 
-    def end(self, response: Answer) -> None:
-        if isinstance(response, GivenUp):
+    def resolve(self, response: CommandResponse) -> None:
+        if isinstance(response, StepAbandoned):
             super().cancel()
         else:
             self.set_result(response)
 
 
-class _Listener(asyncio.Future[Arrived]):
+class _EventFuture(asyncio.Future[EventDelivered]):
     """Future for an event. Like a sleep, it can be cancelled immediately."""
 
-    def __init__(self, key: StepId, run: Run) -> None:
+    def __init__(self, key: StepId, run: FunctionRunner) -> None:
         super().__init__(loop=run)
         self._run = run
         self._key = key

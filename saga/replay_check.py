@@ -17,18 +17,26 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
 from syncpoint.saga import codec, envelopes
 from syncpoint.saga.context import SagaContext
-from syncpoint.saga.course import Course
-from syncpoint.saga.dialogue import Arrived, Raised
-from syncpoint.saga.events import Begin, Event, Leave, Opened, Reply, Turned, Unfit
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.dialogue import EventDelivered, FunctionRaised
+from syncpoint.saga.events import (
+    ActivationCompleted,
+    ActivationFailed,
+    JournalLoaded,
+    ReleaseSaga,
+    ResumeFunction,
+    SagaInput,
+    StartFunction,
+)
 from syncpoint.saga.journal_export import StoredJournal
 from syncpoint.saga.loop import verify_asyncio
-from syncpoint.saga.model import Entry, Token
+from syncpoint.saga.model import JournalEntry, WriterToken
 from syncpoint.saga.newer_code import explain_newer_step
-from syncpoint.saga.protocol import Phase, Saga
-from syncpoint.saga.running import RunningFunction
+from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
+from syncpoint.saga.running import EvictableFunction
 from syncpoint.saga.sagas import Sagas
-from syncpoint.saga.service import Service
-from syncpoint.saga.threads import Threads
+from syncpoint.saga.service import ServiceIdentity
+from syncpoint.saga.threads import SagaThreadPool
 from syncpoint.saga.values import RecordedByNewerCode
 
 ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable"]
@@ -119,17 +127,17 @@ def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: Re
         return
     body = codec.decode_start(journal.start, run=journal.run)
     entries = tuple(
-        codec.decode(data, run=journal.run, number=number)
+        codec.decode_entry(data, run=journal.run, number=number)
         for number, data in enumerate(journal.entries)
     )
-    state = Course.read(entries)
+    state = SagaJournalState.from_entries(entries)
     if state.done is not None:
         return  # it ended while the log was being read
     verdict: tuple[ProblemKind, str] | None
     if sagas is None:
         fix = f"if it was renamed, use @sagas.saga(name={journal.function!r})"
         verdict = "unclaimed", f"no saga function is named {journal.function}; {fix}"
-    elif reason := _why_unclaimed(sagas, journal.function, body.service, state):
+    elif reason := _explain_unclaimed(sagas, journal.function, body.service, state):
         verdict = "unclaimed", reason
     else:
         verdict = _replay(sagas, journal, body, entries, state) or _check_calls(sagas, state)
@@ -139,7 +147,7 @@ def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: Re
         report.problems.append(problem)
 
 
-def _is_foreign(recorded: Service, services: Sequence[Sagas], function: str) -> bool:
+def _is_foreign(recorded: ServiceIdentity, services: Sequence[Sagas], function: str) -> bool:
     """Return True for a saga of another named service, unless this looks like a renamed one."""
     if not recorded.name:
         return False
@@ -148,25 +156,28 @@ def _is_foreign(recorded: Service, services: Sequence[Sagas], function: str) -> 
             return False
         saga = sagas.functions.get(function)
         if saga is not None:
-            current = sagas.services.of(saga)
+            current = sagas.services.identity_for(saga)
             if not current.name or current.program == recorded.program:
                 return False
     return True
 
 
-def _why_unclaimed(sagas: Sagas, function: str, recorded: Service | None, state: Course) -> str:
+def _explain_unclaimed(
+    sagas: Sagas, function: str, recorded: ServiceIdentity | None, state: SagaJournalState
+) -> str:
     saga = sagas.functions[function]
     if recorded is not None:
-        current = sagas.services.of(saga)
+        current = sagas.services.identity_for(saga)
         if recorded.program == current.program:
             # The check runs on another machine and in another directory than the workers.
             recorded = msgspec.structs.replace(recorded, file=current.file, host=current.host)
-        if reason := sagas.services.why_another(recorded, saga):
+        if reason := sagas.services.explain_foreign(recorded, saga):
             return (
-                f"it belongs to service {recorded.shown} ({reason}); if that is this service, use "
-                f"Sagas(formerly=[{recorded.short!r}])"
+                f"it belongs to service {recorded.display_name} ({reason}); if that is "
+                "this service, use "
+                f"Sagas(formerly=[{recorded.short_name!r}])"
             )
-    missing = {step.started.name for step in state.left()} - sagas.steps.keys()
+    missing = {step.started.name for step in state.steps_to_undo()} - sagas.steps.keys()
     if missing:
         return f"no step is named {', '.join(sorted(missing))}"
     return explain_newer_step(state, sagas.steps)
@@ -175,48 +186,50 @@ def _why_unclaimed(sagas: Sagas, function: str, recorded: Service | None, state:
 def _replay(
     sagas: Sagas,
     journal: StoredJournal,
-    body: codec.Body,
-    entries: tuple[Entry, ...],
-    state: Course,
+    body: codec.SagaStartRecord,
+    entries: tuple[JournalEntry, ...],
+    state: SagaJournalState,
 ) -> tuple[ProblemKind, str] | None:
     saga = sagas.functions[journal.function]
-    machine = Saga(
-        Token("0" * 16), MemberId("replay-check"), id_time_ms(TransactionId(journal.run))
+    machine = SagaStateMachine(
+        WriterToken("0" * 16), MemberId("replay-check"), id_time_ms(TransactionId(journal.run))
     )
     context = SagaContext(sagas.context_variables, saga.name, body.context)
     try:
-        context.check(step.started for step in state.left())
+        context.check(step.started for step in state.steps_to_undo())
     except TransactionError as error:
         return "unclaimed", str(error)
-    function = RunningFunction(saga, body.arguments, journal.run, Threads(1), context)
-    events: deque[Event] = deque([Opened(entries)])
+    function = EvictableFunction(saga, body.arguments, journal.run, SagaThreadPool(1), context)
+    events: deque[SagaInput] = deque([JournalLoaded(entries)])
     parked, received_new_event = "", False
     try:
         while events:
             for action in machine.step(events.popleft()):
-                if isinstance(action, Leave):
+                if isinstance(action, ReleaseSaga):
                     parked = action.parked
-                elif isinstance(action, Begin | Reply):
-                    if isinstance(action, Reply) and isinstance(action.answer, Arrived):
-                        received_new_event |= action.answer.sent in state.unheard
-                    events.append(_run_turn(function, action))
+                elif isinstance(action, StartFunction | ResumeFunction):
+                    if isinstance(action, ResumeFunction) and isinstance(
+                        action.response, EventDelivered
+                    ):
+                        received_new_event |= action.response.sent in state.undelivered
+                    events.append(_run_activation(function, action))
     except RecordedByNewerCode as error:
         return "unclaimed", str(error)
     finally:
         function.drop()
-    if parked or machine.phase is Phase.PARKED:
-        return "parked", parked or machine.course.parked
+    if parked or machine.phase is SagaPhase.PARKED:
+        return "parked", parked or machine.journal_state.parked
     # After an event that no worker has delivered yet, an exception may be the intended result.
-    if isinstance(function.outcome, Raised) and entries and not received_new_event:
+    if isinstance(function.outcome, FunctionRaised) and entries and not received_new_event:
         cause = function.outcome.cause
-        if machine.course.cause == cause:
+        if machine.journal_state.cause == cause:
             return "fails", f"the function raises {cause.error or cause.step}: {cause.message}"
     return None
 
 
-def _check_calls(sagas: Sagas, state: Course) -> tuple[ProblemKind, str] | None:
+def _check_calls(sagas: Sagas, state: SagaJournalState) -> tuple[ProblemKind, str] | None:
     """Bind the steps and compensations that a worker may still call, without calling them."""
-    for step in state.left():
+    for step in state.steps_to_undo():
         started, definition = step.started, sagas.steps[step.started.name]
         try:
             if not step.has_ended and state.cause is None:
@@ -228,11 +241,13 @@ def _check_calls(sagas: Sagas, state: Course) -> tuple[ProblemKind, str] | None:
     return None
 
 
-def _run_turn(function: RunningFunction, action: Begin | Reply) -> Turned | Unfit:
+def _run_activation(
+    function: EvictableFunction, action: StartFunction | ResumeFunction
+) -> ActivationCompleted | ActivationFailed:
     try:
-        commands = function.tell(action)
+        commands = function.activate(action)
     except RecordedByNewerCode:
         raise
     except TransactionError as error:
-        return Unfit(str(error))
-    return Turned(tuple(commands), function.outcome)
+        return ActivationFailed(str(error))
+    return ActivationCompleted(tuple(commands), function.outcome)

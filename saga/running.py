@@ -13,21 +13,21 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import ProtocolError, TransactionError
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.runtime.shortage import RunsShort
+from syncpoint.coordinator.runtime.shortage import ResourceExhausted
 from syncpoint.saga import suspended
 from syncpoint.saga.arrivals import with_outcome
 from syncpoint.saga.context import SagaContext
-from syncpoint.saga.dialogue import Arrived, Asked, Outcome
-from syncpoint.saga.events import Begin, Reply
+from syncpoint.saga.dialogue import EventDelivered, FunctionOutcome, SagaCommand
+from syncpoint.saga.events import ResumeFunction, StartFunction
 from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.replay import Run
-from syncpoint.saga.threads import Threads
+from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.threads import SagaThreadPool
 
-SHORT_MOST = 10
+MAX_SHORTAGE_RETRIES = 10
 """After this many consecutive shortages, the function itself is taken to be their cause."""
 
 
-class RunningFunction:
+class EvictableFunction:
     """A saga function's execution and its past responses. `outcome` is set once it ends."""
 
     def __init__(
@@ -35,21 +35,21 @@ class RunningFunction:
         saga: SagaFunction[..., Any, Any],
         arguments: bytes,
         run: RunId,
-        threads: Threads,
+        threads: SagaThreadPool,
         context: SagaContext | None = None,
     ) -> None:
-        self.outcome: Outcome | None = None
+        self.outcome: FunctionOutcome | None = None
         self.failures = 0
         """The number of consecutive resource shortages."""
         self._saga = saga
         self._arguments = arguments
-        self._id = run
+        self._run_id = run
         self._threads = threads
         self._context = context
-        self._run: Run | None = None
-        self._told: list[Begin | Reply] = []
+        self._runner: FunctionRunner | None = None
+        self._history: list[StartFunction | ResumeFunction] = []
 
-    def tell(self, action: Begin | Reply) -> list[Asked]:
+    def activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
         """Run the function until all its tasks wait, and return the commands that it issued.
 
         After a temporary resource shortage is raised, call again later with the same action.
@@ -58,30 +58,31 @@ class RunningFunction:
             TransactionError: The function cannot run in this process.
         """
         try:
-            commands = self._tell(action)
-        except RunsShort:
-            self.put_aside()
-            self._threads.put_all_aside()
+            commands = self._activate(action)
+        except ResourceExhausted:
+            self.evict()
+            self._threads.evict_all()
             self.failures += 1
             raise
         except ProtocolError as error:
             raise TransactionError(
-                f"{self._saga.shown} took a different path when it was replayed with the same "
+                f"{self._saga.display_name} took a different path when it was replayed "
+                "with the same "
                 f"results ({error}): read nondeterministic inputs, such as the time or random "
                 "numbers, in a step"
             ) from error
         self.failures = 0
         if self.outcome is None:
-            if isinstance(action, Reply) and isinstance(action.answer, Arrived):
-                action = replace(action, answer=with_outcome(action.answer, commands))
-            self._told.append(action)
+            if isinstance(action, ResumeFunction) and isinstance(action.response, EventDelivered):
+                action = replace(action, response=with_outcome(action.response, commands))
+            self._history.append(action)
         else:
             self.drop()
         return commands
 
-    def put_aside(self) -> None:
+    def evict(self) -> None:
         """Release the function's thread and memory until its next activation."""
-        runner, self._run = self._run, None
+        runner, self._runner = self._runner, None
         self._threads.release(self)
         suspended.unregister(self)
         if runner is not None and runner.outcome is None:
@@ -89,27 +90,29 @@ class RunningFunction:
 
     def drop(self) -> None:
         """Abandon the execution permanently."""
-        self.put_aside()
-        self._told.clear()
+        self.evict()
+        self._history.clear()
 
-    def _tell(self, action: Begin | Reply) -> list[Asked]:
+    def _activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
         if not self._saga.is_coroutine:
-            self._threads.hold(self)
-        if self._run is None:
+            self._threads.reserve(self)
+        if self._runner is None:
             # The loop methods that mypy reports as missing are added dynamically.
-            self._run = Run(  # type: ignore[abstract]
-                self._saga, self._arguments, self._id, self._context
+            self._runner = FunctionRunner(  # type: ignore[abstract]
+                self._saga, self._arguments, self._run_id, self._context
             )
             suspended.register(self)
-            self._run.may_run_short = self.failures < SHORT_MOST
-            for previous in self._told:
-                self._hear(self._run, previous)
-        commands = self._hear(self._run, action)
-        self.outcome = self._run.outcome
+            self._runner.can_retry_on_shortage = self.failures < MAX_SHORTAGE_RETRIES
+            for previous in self._history:
+                self._deliver(self._runner, previous)
+        commands = self._deliver(self._runner, action)
+        self.outcome = self._runner.outcome
         return commands
 
-    def _hear(self, runner: Run, action: Begin | Reply) -> list[Asked]:
+    def _deliver(
+        self, runner: FunctionRunner, action: StartFunction | ResumeFunction
+    ) -> list[SagaCommand]:
         # An empty context, so that a missing `await` is not attributed to the saga's caller.
-        if isinstance(action, Begin):
-            return Context().run(runner.begin, action.clock_ms)
-        return Context().run(runner.answer, action.key, action.answer, action.clock_ms)
+        if isinstance(action, StartFunction):
+            return Context().run(runner.start, action.clock_ms)
+        return Context().run(runner.resume, action.key, action.response, action.clock_ms)

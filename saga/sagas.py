@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.barrier import HasBarriers
+from syncpoint.coordinator.barrier import BarrierProvider
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
     ConfigurationError,
-    LockNotTaken,
+    LockTimeout,
     PayloadCodecError,
     TransactionError,
 )
@@ -20,35 +20,35 @@ from syncpoint.coordinator.locks import rules
 from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
-from syncpoint.coordinator.transaction.context import refuse_on_a_running_loop, running
+from syncpoint.coordinator.transaction.context import active_transaction, ensure_no_running_loop
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values import stored
 from syncpoint.saga import codec, envelopes, locks, suspended, working
 from syncpoint.saga.blocking import BlockingSagas
-from syncpoint.saga.by_id import ById
-from syncpoint.saga.calling import no_barriers
+from syncpoint.saga.by_id import LookupHandle
+from syncpoint.saga.calling import no_barriers_error
 from syncpoint.saga.child_linking import link_to_parent
-from syncpoint.saga.clock import Clock
+from syncpoint.saga.clock import WorkerClock
 from syncpoint.saga.context import ContextVariables, find_conflict
-from syncpoint.saga.definition import Definitions, refuse_sagas_of_one_name
+from syncpoint.saga.definition import SagaRegistry, check_unique_saga_names
 from syncpoint.saga.engine import SagaEngine
-from syncpoint.saga.forgetting import body_of
+from syncpoint.saga.forgetting import read_start_record
 from syncpoint.saga.function import SagaFunction
 from syncpoint.saga.handles import Handle
-from syncpoint.saga.journals import find_own, find_run
+from syncpoint.saga.journals import find_run, resolve_saga_id
 from syncpoint.saga.locks import SagaLock
 from syncpoint.saga.loop import verify_asyncio
-from syncpoint.saga.options import BACKOFF_SECONDS, SECONDS_MAX, StepOptions
-from syncpoint.saga.program import Services
-from syncpoint.saga.sending import made, send
-from syncpoint.saga.started import Started
+from syncpoint.saga.options import DEFAULT_BACKOFF, MAX_STEP_SECONDS, StepOptions
+from syncpoint.saga.program import ServiceResolver
+from syncpoint.saga.sending import create_event, send_event
+from syncpoint.saga.started import RunHandle
 
-SAGA_ID_BYTES_MAX = 512
+MAX_SAGA_ID_BYTES = 512
 
 _T = TypeVar("_T")
 
 
-class Sagas(Definitions):
+class Sagas(SagaRegistry):
     """The sagas of one service, run on a coordinator.
 
     Define steps with `@sagas.step`, their compensations with `@STEP.compensation`, and sagas with
@@ -82,7 +82,7 @@ class Sagas(Definitions):
         service: str | None = None,
         formerly: Collection[str] = (),
         attempts: int | None = None,
-        backoff: float = BACKOFF_SECONDS,
+        backoff: float = DEFAULT_BACKOFF,
         timeout: float | None = None,
         compensation_attempts: int | None = None,
     ) -> None:
@@ -98,21 +98,25 @@ class Sagas(Definitions):
                 f"Sagas({coordinator!r:.80}): give the Coordinator that your transactions use"
             )
         self._coordinator = coordinator
-        self._services = Services(
+        self._services = ServiceResolver(
             service,
             formerly,
             lambda: [participant.name for participant in coordinator.participants],
         )
         self._engine: SagaEngine | None = None
         self.context_variables = ContextVariables()
-        self._clock = self._machine_clock = Clock()
+        self._clock = self._system_clock = WorkerClock()
         self.blocking = BlockingSagas(self, self.wait)
         """The same methods for synchronous code."""
         coordinator.companions.append(self)
 
-        @self.step(harmless=True, errors=(LockNotTaken,), name="sagas.lock", timeout=SECONDS_MAX)
+        @self.step(
+            harmless=True, errors=(LockTimeout,), name="sagas.lock", timeout=MAX_STEP_SECONDS
+        )
         async def take_lock(names: list[str], wait: float) -> SagaLock:
-            return await locks.take(self.engine().engine, working.run_here(), names, wait)
+            return await locks.acquire_locks(
+                self.engine().engine, working.current_run(), names, wait
+            )
 
         self._take_lock = take_lock
 
@@ -120,7 +124,7 @@ class Sagas(Definitions):
         return f"<Sagas {', '.join(self.functions) or 'none yet'}>"
 
     @property
-    def services(self) -> Services:
+    def services(self) -> ServiceResolver:
         """The rules that decide which sagas of a log belong to this service."""
         return self._services
 
@@ -141,7 +145,7 @@ class Sagas(Definitions):
         Raises:
             LockTimeout: A name was still locked after `wait` seconds.
         """
-        check_seconds("wait", wait, SECONDS_MAX, least=0)
+        check_seconds("wait", wait, MAX_STEP_SECONDS, minimum=0)
         return self._take_lock(list(rules.check_names(names)), wait)
 
     def context_variable(
@@ -187,15 +191,17 @@ class Sagas(Definitions):
             ConfigurationError: A definition is invalid, or the log does not support journals.
         """
         self.check()
-        refuse_sagas_of_one_name(self._coordinator.companions)
+        check_unique_saga_names(self._coordinator.companions)
         participants = self._coordinator.participants
         with_barriers = {
-            participant.name for participant in participants if isinstance(participant, HasBarriers)
+            participant.name
+            for participant in participants
+            if isinstance(participant, BarrierProvider)
         }
         for step in self.steps.values():
             barrier = step.options.barrier
             if barrier is not None and barrier.name not in with_barriers:
-                raise ConfigurationError(f"{step.shown}: {no_barriers(barrier.name)}")
+                raise ConfigurationError(f"{step.display_name}: {no_barriers_error(barrier.name)}")
         if self.functions:
             self.engine()
 
@@ -219,7 +225,7 @@ class Sagas(Definitions):
             error: The exception to raise in every caller that waits for a saga.
         """
         if self._engine is not None:
-            self._engine.end(error)
+            self._engine.abort(error)
 
     def engine(self) -> SagaEngine:
         """Return the saga engine, creating and starting it if necessary.
@@ -232,7 +238,7 @@ class Sagas(Definitions):
         if self._engine is None or self._engine.engine is not coordinator_engine:
             verify_asyncio()
             suspended.close_abandoned()
-            self._machine_clock.source = coordinator_engine.clock.now_ms
+            self._system_clock.source = coordinator_engine.clock.now_ms
             self._engine = SagaEngine(
                 self._coordinator, self, self._services, self._clock, self.context_variables
             )
@@ -240,7 +246,7 @@ class Sagas(Definitions):
             self._engine.start()
         return self._engine
 
-    def go_by(self, clock: Clock) -> Clock:
+    def go_by(self, clock: WorkerClock) -> WorkerClock:
         """Replace the clock that the sagas use for timers and backoff.
 
         Args:
@@ -251,7 +257,7 @@ class Sagas(Definitions):
         """
         previous, self._clock = self._clock, clock
         if self._engine is not None:
-            self._engine.clock = self._engine.calls.clock = clock
+            self._engine.clock = self._engine.executor.clock = clock
         return previous
 
     # Access to sagas by id.
@@ -269,7 +275,7 @@ class Sagas(Definitions):
         Raises:
             ConfigurationError: The id is invalid.
         """
-        return ById(self.engine, self, self._services, _checked(saga_id))
+        return LookupHandle(self.engine, self, self._services, _validate_saga_id(saga_id))
 
     async def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
@@ -292,11 +298,11 @@ class Sagas(Definitions):
             TransactionError: The value does not match the type that the saga waits for.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        working.refuse_to_send(event, key)
-        sent = made(event, value, key, self._services.name)
+        working.check_can_send(event, key)
+        sent = create_event(event, value, key, self._services.name)
         engine = self.engine()
-        run = await find_own(engine.journal, _checked(saga_id), self._services.name)
-        await send(
+        run = await resolve_saga_id(engine.journal, _validate_saga_id(saga_id), self._services.name)
+        await send_event(
             engine.journal,
             run.start.saga,
             sent,
@@ -305,7 +311,7 @@ class Sagas(Definitions):
         )
         driver = engine.drivers.get(run.start.run)
         if driver is not None:
-            await driver.look()
+            await driver.poll_journal()
 
     # Implementation of `SagaRunner`.
 
@@ -335,19 +341,21 @@ class Sagas(Definitions):
                 service.
             LogUnavailable: The saga may have started. Start it again with the same id.
         """
-        transaction = running()
+        transaction = active_transaction()
         if saga_id is None and transaction is None:
-            working.refuse_unnamed(saga.name)
+            working.reject_unnamed_saga_in_step(saga.name)
         engine = self.engine()
         if transaction is None:
-            engine.engine.duty.refuse_new_work(f"saga {saga.name}")
-        requested_id = None if saga_id is None else _checked(saga_id)
+            engine.engine.drain_state.ensure_not_drained(f"saga {saga.name}")
+        requested_id = None if saga_id is None else _validate_saga_id(saga_id)
         context = self.context_variables.record(saga.name)
-        body = codec.Body(arguments, digest, self._services.of(saga), context=context)
+        body = codec.SagaStartRecord(
+            arguments, digest, self._services.identity_for(saga), context=context
+        )
         start, recorded_start = await self._begin(
             engine, saga, requested_id, body, transaction, detached=detached
         )
-        if self._services.name and self._why_another(saga, start, recorded_start):
+        if self._services.name and self._explain_foreign(saga, start, recorded_start):
             # Ids are scoped by service. The plain id is tried first, because other processes of the
             # service may run an older release or have no name yet.
             scoped_id = f"{requested_id}@{self._services.name}"
@@ -355,8 +363,10 @@ class Sagas(Definitions):
                 engine, saga, scoped_id, body, transaction, detached=detached
             )
         if recorded_start.run != start.run:
-            _refuse_another(recorded_start, start, self._why_another(saga, start, recorded_start))
-        return Started(
+            _check_same_saga(
+                recorded_start, start, self._explain_foreign(saga, start, recorded_start)
+            )
+        return RunHandle(
             self.engine, self, saga, requested_id, start.saga, recorded_start.run, transaction
         )
 
@@ -365,13 +375,13 @@ class Sagas(Definitions):
         engine: SagaEngine,
         saga: SagaFunction[..., Any, Any],
         saga_id: str | None,
-        body: codec.Body,
+        body: codec.SagaStartRecord,
         transaction: GlobalTransaction | None,
         *,
         detached: bool,
     ) -> tuple[SagaStart, SagaStart]:
         """Propose a start record; return it with the record that is stored under its id."""
-        run = engine.clock.dated(RunId(engine.engine.draw()))
+        run = engine.clock.dated(RunId(engine.engine.generate_id()))
         parent = await link_to_parent(
             self._coordinator, saga_id or run, run, saga.name, detached=detached
         )
@@ -380,17 +390,19 @@ class Sagas(Definitions):
         if transaction is None:
             return start, await engine.begin(saga, start, body)
         existing = None if saga_id is None else await find_run(engine.journal, start.saga)
-        return start, self._begin_with(transaction, start) if existing is None else existing.start
+        return start, self._begin_on_commit(
+            transaction, start
+        ) if existing is None else existing.start
 
-    def _why_another(
+    def _explain_foreign(
         self, saga: SagaFunction[..., Any, Any], start: SagaStart, recorded_start: SagaStart
     ) -> str:
         """Return why the stored saga belongs to another service, or an empty string."""
         if recorded_start.run == start.run:
             return ""
-        return self._services.why_another(body_of(recorded_start).service, saga)
+        return self._services.explain_foreign(read_start_record(recorded_start).service, saga)
 
-    def _begin_with(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
+    def _begin_on_commit(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
         """Attach the start to a transaction: the saga starts if and only if that commits."""
         if not transaction.belongs_to(self._coordinator.engine()):
             raise ConfigurationError(
@@ -401,7 +413,7 @@ class Sagas(Definitions):
 
         def begin(outcome: Outcome) -> None:
             if outcome is Outcome.COMMITTED and self._engine is not None:
-                loop.call_soon_threadsafe(self._engine.look_for, start.saga)
+                loop.call_soon_threadsafe(self._engine.drive_when_started, start.saga)
 
         transaction.after_end(begin)
         payloads = self._coordinator.payloads
@@ -421,39 +433,40 @@ class Sagas(Definitions):
             ConfigurationError: The calling thread has a running event loop.
         """
         try:
-            refuse_on_a_running_loop("a synchronous saga function")
+            ensure_no_running_loop("a synchronous saga function")
         except ConfigurationError:
             coroutine.close()
             raise
         return self._coordinator.blocking.run(coroutine)
 
 
-def _checked(saga_id: object) -> str:
+def _validate_saga_id(saga_id: object) -> str:
     try:
         size = len(saga_id.encode()) if isinstance(saga_id, str) else 0
     except UnicodeEncodeError:  # a lone surrogate
         size = 0
-    if not 0 < size <= SAGA_ID_BYTES_MAX:
+    if not 0 < size <= MAX_SAGA_ID_BYTES:
         raise ConfigurationError(
-            f"a saga's id is text of 1 to {SAGA_ID_BYTES_MAX} bytes, not {saga_id!r:.80}"
+            f"a saga's id is text of 1 to {MAX_SAGA_ID_BYTES} bytes, not {saga_id!r:.80}"
         )
     return str(saga_id)
 
 
-def _refuse_another(recorded_start: SagaStart, start: SagaStart, foreign_reason: str) -> None:
+def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason: str) -> None:
     """Raise `TransactionError` if the existing saga with this id differs from the requested one.
 
     `foreign_reason` is not empty if the existing saga belongs to another service.
     """
-    existing = body_of(recorded_start)
+    existing = read_start_record(recorded_start)
     requested = codec.decode_start(start.body, run=start.run)
     if foreign_reason and existing.service and requested.service:
         raise TransactionError(
-            f"saga {start.saga} already exists, started by {existing.service.shown}, and this is "
-            f"{requested.service.shown} ({foreign_reason}): give each service a name with "
+            f"saga {start.saga} already exists, started by "
+            f"{existing.service.display_name}, and this is "
+            f"{requested.service.display_name} ({foreign_reason}): give each service a name with "
             "Sagas(coordinator, "
             "service=...), which gives it its own ids; if they are one service, use "
-            f"Sagas(coordinator, formerly=[{existing.service.short!r}])"
+            f"Sagas(coordinator, formerly=[{existing.service.short_name!r}])"
         )
     if is_encoded(recorded_start.body) and not existing.state:
         raise PayloadCodecError(f"saga {start.saga} exists already; it {NOT_DECODED}")

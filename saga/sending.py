@@ -15,8 +15,8 @@ import msgspec
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import (
-    AnotherRequest,
     ConfigurationError,
+    IdempotencyKeyConflict,
     LogUnavailable,
     NoSuchSaga,
     SagaEnded,
@@ -24,18 +24,18 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.saga import intervening
-from syncpoint.saga.course import Course
+from syncpoint.saga.course import SagaJournalState
 from syncpoint.saga.event_values import encode_event
-from syncpoint.saga.intervening import Judgement
+from syncpoint.saga.intervening import InterventionResult
 from syncpoint.saga.journals import intervene
-from syncpoint.saga.model import Sent
+from syncpoint.saga.model import EventSent
 from syncpoint.saga.options import check_event_name
 
-KEY_CHARACTERS_MAX = 500
-PAUSE_SECONDS = 0.1
+MAX_KEY_CHARACTERS = 500
+RETRY_INTERVAL = 0.1
 
 
-def made(name: str, value: object, key: str | None, by: str) -> Sent:
+def create_event(name: str, value: object, key: str | None, by: str) -> EventSent:
     """Create the journal event for an external event, with a random key if none is given.
 
     Raises:
@@ -43,16 +43,16 @@ def made(name: str, value: object, key: str | None, by: str) -> Sent:
         TransactionError: The value cannot be recorded.
     """
     check_event_name(name)
-    if key is not None and not (isinstance(key, str) and 0 < len(key) <= KEY_CHARACTERS_MAX):
+    if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY_CHARACTERS):
         raise ConfigurationError(
-            f"event {name}: key is {key!r:.80}: give text of 1 to {KEY_CHARACTERS_MAX} characters, "
+            f"event {name}: key is {key!r:.80}: give text of 1 to {MAX_KEY_CHARACTERS} characters, "
             "such as the id of the request that brought it"
         )
     data = encode_event(name, value)
-    return Sent(name, key or secrets.token_hex(8), data, by)
+    return EventSent(name, key or secrets.token_hex(8), data, by)
 
 
-def read_value(text: str) -> Any:
+def parse_event_value(text: str) -> Any:
     """Parse user input as JSON, or else as text. Raises `ConfigurationError` for malformed JSON."""
     try:
         return msgspec.json.decode(text)
@@ -66,20 +66,20 @@ def read_value(text: str) -> Any:
         return text
 
 
-async def send(
-    journal: Journal, saga: str, sent: Sent, seconds: float, clock: Callable[[], int] = now_ms
+async def send_event(
+    journal: Journal, saga: str, sent: EventSent, seconds: float, clock: Callable[[], int] = now_ms
 ) -> None:
     """Append an event to the journal of the saga that has this id in the log.
 
     Raises:
         NoSuchSaga: The saga does not exist.
         SagaEnded: The saga no longer accepts events.
-        AnotherRequest: The key was already used with a different value.
+        IdempotencyKeyConflict: The key was already used with a different value.
         TransactionError: The value does not match the type that the saga waits for.
         LogUnavailable: The log did not confirm within `seconds`. The event may have been sent.
     """
 
-    def judge(state: Course) -> Judgement:
+    def judge(state: SagaJournalState) -> InterventionResult:
         return intervening.send(state, sent)
 
     deadline_ms = now_ms() + 1000 * seconds
@@ -93,14 +93,14 @@ async def send(
                     f"the log did not confirm event {sent.name} for saga {saga} ({error}): send "
                     "it again with the same key, and it is delivered once"
                 ) from error
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(RETRY_INTERVAL)
     if result is None:
         if await journal.forgotten_saga(saga) is not None:
             raise SagaEnded(saga, "has ended: it no longer accepts events")
         raise NoSuchSaga(saga)
-    if result.is_over:
-        raise SagaEnded(saga, result.told)
-    if result.is_another:
-        raise AnotherRequest(f"saga {saga} {result.told}", key=sent.key)
-    if result.contradicts:
-        raise TransactionError(f"saga {saga} {result.told}")
+    if result.is_too_late:
+        raise SagaEnded(saga, result.message)
+    if result.is_key_conflict:
+        raise IdempotencyKeyConflict(f"saga {saga} {result.message}", key=sent.key)
+    if result.is_rejected:
+        raise TransactionError(f"saga {saga} {result.message}")

@@ -19,10 +19,10 @@ from syncpoint.coordinator.values.classes import name_class
 from syncpoint.coordinator.values.hints import reachable_classes
 from syncpoint.saga.masking import AFTER_VALIDATOR
 
-SHAPE_BYTES_MAX = 16 * 1024
+MAX_SCHEMA_BYTES = 16 * 1024
 """A larger schema is not recorded."""
 
-_PLAIN = {"string": str, "integer": int, "number": float, "boolean": bool, "null": None}
+_SCALAR_TYPES = {"string": str, "integer": int, "number": float, "boolean": bool, "null": None}
 _LAX = "x-lax"
 """Set in pydantic's schemas: it converts input, such as "5" to 5."""
 _CLASS = "x-class"
@@ -33,7 +33,7 @@ _LAX_BOOLEAN = "(?i)^(0|1|t|f|y|n|true|false|yes|no|on|off)$"
 _FORMAT_PATTERNS = {"email": "@", "uri": ":", "uuid": "[0-9a-fA-F-]{32}"}
 
 
-def shape_of(kind: Any) -> bytes:
+def encode_schema(kind: Any) -> bytes:
     """Return the encoded JSON schema of a recordable type; empty if unavailable or too large."""
     try:
         schema = _pydantic_schema(kind) or msgspec.json.schema(kind, schema_hook=lambda _: {})
@@ -41,7 +41,7 @@ def shape_of(kind: Any) -> bytes:
         encoded_schema = msgspec.json.encode(schema)
     except (TypeError, ValueError):
         return b""
-    return encoded_schema if len(encoded_schema) <= SHAPE_BYTES_MAX else b""
+    return encoded_schema if len(encoded_schema) <= MAX_SCHEMA_BYTES else b""
 
 
 def _allow_combined_flags(schema: dict[str, Any], kind: Any) -> None:
@@ -109,18 +109,18 @@ def class_tag(encoded_schema: bytes) -> str:
     return str(msgspec.json.decode(encoded_schema).get(_CLASS, "")) if encoded_schema else ""
 
 
-def misfit(encoded_schema: bytes, value: bytes) -> str:
+def explain_schema_violation(encoded_schema: bytes, value: bytes) -> str:
     """Return why a JSON value violates the schema, or an empty string if it conforms."""
     if not encoded_schema:
         return ""
     schema = msgspec.json.decode(encoded_schema)
     is_lax = bool(schema.get(_LAX))
-    types = _Types(schema.get("$defs", {}), is_lax)
+    types = _SchemaTypeBuilder(schema.get("$defs", {}), is_lax)
     choices = schema.get("anyOf") or schema.get("oneOf") if is_lax else None
     reasons = []
     for choice in choices or [schema]:
         try:
-            msgspec.json.decode(value, type=types.of(choice), strict=not is_lax)
+            msgspec.json.decode(value, type=types.build(choice), strict=not is_lax)
         except ValueError as error:
             reasons.append(str(error))
         else:
@@ -164,50 +164,50 @@ def declared_parts(encoded_schema: bytes, value: Any) -> Any:
     return restrict(value, [root])
 
 
-class _Types:
+class _SchemaTypeBuilder:
     """Builds msgspec types from the parts of one schema, using `Any` for unsupported constructs."""
 
     def __init__(self, definitions: dict[str, Any], is_lax: bool) -> None:
         self._is_lax = is_lax
-        self._named = definitions
-        self._open: set[str] = set()
+        self._definitions = definitions
+        self._in_progress: set[str] = set()
         """The definitions being built, so that a recursive type is expanded only once."""
 
-    def of(self, schema: Any) -> Any:
+    def build(self, schema: Any) -> Any:
         match schema:
             case {"$ref": str(reference)}:
-                return self._of_name(reference.rpartition("/")[2])
+                return self._build_named(reference.rpartition("/")[2])
             case {"enum": [*values]} if all(type(item) in (str, int) for item in values):
                 return Literal[tuple(values)]
             case {"const": str() | int() as value} if not isinstance(value, bool):
                 return Literal[value]
             case {"anyOf": [*choices]}:
-                return self._one_of([self.of(item) for item in choices])
+                return self._build_union([self.build(item) for item in choices])
             case {"type": "object", "properties": dict(fields)}:
-                return self._record(str(schema.get("title", "value")), fields, schema)
+                return self._build_struct(str(schema.get("title", "value")), fields, schema)
             case {"type": "object", "additionalProperties": dict(inner_schema)}:
-                return dict[str, self.of(inner_schema)]  # type: ignore[misc]
+                return dict[str, self.build(inner_schema)]  # type: ignore[misc]
             case {"type": "array", "items": dict(inner_schema)}:
-                return list[self.of(inner_schema)]  # type: ignore[misc]
+                return list[self.build(inner_schema)]  # type: ignore[misc]
             case {"type": "array", "prefixItems": [*parts]}:
-                return tuple[tuple(self.of(item) for item in parts)]  # type: ignore[misc]
+                return tuple[tuple(self.build(item) for item in parts)]  # type: ignore[misc]
             case {"type": "string", "format": "decimal"}:
                 return Any  # a number is accepted too
-            case {"type": str(name)} if name in _PLAIN:
-                return _lax_scalar(name, schema) if self._is_lax else _PLAIN[name]
+            case {"type": str(name)} if name in _SCALAR_TYPES:
+                return _lax_scalar(name, schema) if self._is_lax else _SCALAR_TYPES[name]
             case {"type": "array" | "object" as name} if self._is_lax:
                 return list if name == "array" else dict
         return Any
 
-    def _of_name(self, name: str) -> Any:
-        if name in self._open or name not in self._named:
+    def _build_named(self, name: str) -> Any:
+        if name in self._in_progress or name not in self._definitions:
             return Any
-        self._open.add(name)
-        kind = self.of(self._named[name])
-        self._open.discard(name)
+        self._in_progress.add(name)
+        kind = self.build(self._definitions[name])
+        self._in_progress.discard(name)
         return kind
 
-    def _one_of(self, kinds: list[Any]) -> Any:
+    def _build_union(self, kinds: list[Any]) -> Any:
         """Return the union of the types, or `Any` if msgspec cannot distinguish them."""
         union: Any = Union.__getitem__(tuple(kinds))
         try:
@@ -216,14 +216,14 @@ class _Types:
             return Any
         return union
 
-    def _record(self, name: str, fields: dict[str, Any], schema: dict[str, Any]) -> Any:
+    def _build_struct(self, name: str, fields: dict[str, Any], schema: dict[str, Any]) -> Any:
         required = schema.get("required", ())
         return msgspec.defstruct(
             "".join(key if key.isalnum() else "_" for key in name) or "value",
             [
-                (f"field_{number}", self.of(inner_schema))
+                (f"field_{number}", self.build(inner_schema))
                 if key in required
-                else (f"field_{number}", self.of(inner_schema), None)
+                else (f"field_{number}", self.build(inner_schema), None)
                 for number, (key, inner_schema) in enumerate(fields.items())
             ],
             rename={f"field_{number}": key for number, key in enumerate(fields)},
@@ -246,4 +246,4 @@ def _lax_scalar(name: str, schema: dict[str, Any]) -> Any:
         type(n) is int and abs(n) < 2**63 - 1 for n in limits.values()
     ):
         return int  # msgspec cannot check these bounds
-    return Annotated[_PLAIN[name], msgspec.Meta(**limits)] if limits else _PLAIN[name]
+    return Annotated[_SCALAR_TYPES[name], msgspec.Meta(**limits)] if limits else _SCALAR_TYPES[name]

@@ -13,15 +13,15 @@ from typing import Any, get_type_hints
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.transaction.decorator import (
+    ensure_decoratable,
     is_coroutine_function,
-    refuse_what_has_no_body,
 )
-from syncpoint.coordinator.transaction.results import names_where_it_is_defined
-from syncpoint.saga.objects import Objects
-from syncpoint.saga.values import Parameters, Value
+from syncpoint.coordinator.transaction.results import get_definition_locals
+from syncpoint.saga.objects import InstanceRegistry
+from syncpoint.saga.values import ArgumentsCodec, RecordedValueCodec
 
 
-class Function:
+class UserFunction:
     """An application function with its name, signature and annotations.
 
     `name` appears in messages and in the journal, and defaults to the function's own name.
@@ -39,29 +39,31 @@ class Function:
             )
         is_static = isinstance(function, staticmethod)
         self.function: Callable[..., Any] = function.__func__ if is_static else function
-        if isinstance(self.function, Function):
+        if isinstance(self.function, UserFunction):
             wrapper = self.function
             raise ConfigurationError(
                 f"{wrapper.name}() is a {type(wrapper).KIND} already: decorate another "
                 f"function, or {wrapper.name}.function, which it was made of"
             )
-        refuse_what_has_no_body(self.function)
+        ensure_decoratable(self.function)
         qualname = getattr(self.function, "__qualname__", type(function).__name__)
-        self.place = f"{self.function.__module__}.{qualname}"
+        self.qualified_name = f"{self.function.__module__}.{qualname}"
         """The module and qualified name of its definition."""
         default_name = qualname.rpartition("<locals>.")[2]
         if not isinstance(name, str | None):
             raise ConfigurationError(f"{default_name}(): name is {name!r}: give text")
         self.name: str = name or default_name
-        self.shown = f"{self.name}()"
+        self.display_name = f"{self.name}()"
         self.is_coroutine = is_coroutine_function(self.function)
         self.signature = inspect.signature(self.function)
-        self.is_method = "." in default_name and not is_static and _begins_with_self(self.signature)
+        self.is_method = (
+            "." in default_name and not is_static and _has_self_parameter(self.signature)
+        )
         if self.is_method:
             own_parameters = tuple(self.signature.parameters.values())[1:]
             self.signature = self.signature.replace(parameters=own_parameters)
-        self._refuse_missing_annotations()
-        self._names = names_where_it_is_defined("syncpoint.saga.")
+        self._check_annotated()
+        self._namespace = get_definition_locals("syncpoint.saga.")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -70,21 +72,22 @@ class Function:
     def hints(self) -> dict[str, Any]:
         """The resolved annotations. Raises `NameError` while a forward reference is undefined."""
         function = inspect.unwrap(self.function)
-        hints = get_type_hints(function, localns=dict(self._names), include_extras=True)
-        self._names = {}
+        hints = get_type_hints(function, localns=dict(self._namespace), include_extras=True)
+        self._namespace = {}
         return hints
 
-    def hints_now(self) -> dict[str, Any]:
+    def resolve_hints(self) -> dict[str, Any]:
         """Return the resolved annotations. Raises `ConfigurationError` if that is impossible."""
         try:
             return self.hints
         except NameError as error:
             raise ConfigurationError(
-                f"an annotation of {self.shown} cannot be read: {error}. Import what it names "
+                f"an annotation of {self.display_name} cannot be read: {error}. Import "
+                "what it names "
                 "where the function is defined, and not only for type checkers"
             ) from error
 
-    def _refuse_missing_annotations(self) -> None:
+    def _check_annotated(self) -> None:
         missing = [
             f"parameter {parameter.name!r}"
             for parameter in self.signature.parameters.values()
@@ -94,37 +97,40 @@ class Function:
             missing.append("its result")
         if missing:
             raise ConfigurationError(
-                f"{self.shown} has no annotation for {', '.join(missing)}: arguments and results "
+                f"{self.display_name} has no annotation for {', '.join(missing)}: "
+                "arguments and results "
                 "are recorded by their types, so write them (`-> None` if it returns nothing)"
             )
 
 
-class RecordedFunction(Function):
+class RecordedFunction(UserFunction):
     """A function whose arguments and result are recorded in the journal."""
 
-    def __init__(self, function: Any, instances: Objects, name: str | None = None) -> None:
+    def __init__(self, function: Any, instances: InstanceRegistry, name: str | None = None) -> None:
         """Also raise `ConfigurationError` for types that cannot be recorded."""
         super().__init__(function, name)
         functools.update_wrapper(self, self.function, updated=())  # type: ignore[arg-type]
-        self.objects = instances
+        self.instances = instances
         """The registered instances of the `Sagas` that defined this function."""
         self.replaced_by: RecordedFunction | None = None
         """A later definition with the same name, to which the journal now refers."""
         self._owner: type = object
         try:
-            self._read: tuple[Parameters, Value] | None = self._records(self.hints)
+            self._codecs: tuple[ArgumentsCodec, RecordedValueCodec] | None = self._create_codecs(
+                self.hints
+            )
         except NameError:
-            self._read = None
+            self._codecs = None
 
     @functools.cached_property
-    def parameters(self) -> Parameters:
+    def parameters(self) -> ArgumentsCodec:
         """The codec of the function's arguments."""
-        return self._records_now()[0]
+        return self._resolve_codecs()[0]
 
     @functools.cached_property
-    def result(self) -> Value:
+    def result(self) -> RecordedValueCodec:
         """The codec of the function's result."""
-        return self._records_now()[1]
+        return self._resolve_codecs()[1]
 
     def bind(self, arguments: bytes) -> Callable[[], Any]:
         """Bind the function to recorded arguments.
@@ -134,41 +140,43 @@ class RecordedFunction(Function):
             ConfigurationError: The function is a method and no instance is registered.
         """
         args, kwargs = self.parameters.decode(arguments)
-        return functools.partial(self.function, *self.itself(self), *args, **kwargs)
+        return functools.partial(self.function, *self.self_arguments(self), *args, **kwargs)
 
-    def itself(self, function: Function) -> tuple[object, ...]:
+    def self_arguments(self, function: UserFunction) -> tuple[object, ...]:
         """Return `(instance,)` if `function` is a method of the same class, otherwise `()`."""
-        return (self.objects.of(self._owner, self.shown),) if function.is_method else ()
+        return (self.instances.get(self._owner, self.display_name),) if function.is_method else ()
 
-    def refuse_if_replaced(self) -> None:
+    def check_not_replaced(self) -> None:
         """Raise `ConfigurationError` if a later function with the same name would run instead."""
         if self.replaced_by is not None:
             raise ConfigurationError(
-                f"two functions are named {self.name}: this one, in {self.place}, and a later one, "
-                f"in {self.replaced_by.place}, which would run in its place. Give each a name=... "
+                f"two functions are named {self.name}: this one, in {self.qualified_name}, "
+                "and a later one, "
+                f"in {self.replaced_by.qualified_name}, which would run in its place. Give "
+                "each a name=... "
                 "of its own"
             )
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._owner = owner
 
-    def _reach_through(self, instance: object) -> None:
+    def _check_instance(self, instance: object) -> None:
         """Check that a method is accessed through the registered instance."""
         if instance is not None and self.is_method:
-            self.objects.refuse_another(instance, self._owner, self.shown)
+            self.instances.check_registered(instance, self._owner, self.display_name)
 
-    def _records_now(self) -> tuple[Parameters, Value]:
-        if self._read is None:
-            self._read = self._records(self.hints_now())
-        return self._read
+    def _resolve_codecs(self) -> tuple[ArgumentsCodec, RecordedValueCodec]:
+        if self._codecs is None:
+            self._codecs = self._create_codecs(self.resolve_hints())
+        return self._codecs
 
-    def _records(self, hints: Mapping[str, Any]) -> tuple[Parameters, Value]:
+    def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return (
-            Parameters(self.signature, self.shown, hints),
-            Value(hints["return"], f"the result of {self.shown}"),
+            ArgumentsCodec(self.signature, self.display_name, hints),
+            RecordedValueCodec(hints["return"], f"the result of {self.display_name}"),
         )
 
 
-def _begins_with_self(signature: inspect.Signature) -> bool:
+def _has_self_parameter(signature: inspect.Signature) -> bool:
     first = next(iter(signature.parameters.values()), None)
     return first is not None and (first.name == "self" or first.annotation is first.empty)

@@ -14,32 +14,32 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values.stored import to_plain
 from syncpoint.saga import intervening
-from syncpoint.saga.course import Course
-from syncpoint.saga.definition import Definitions
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.definition import SagaRegistry
 from syncpoint.saga.engine import SagaEngine
-from syncpoint.saga.forgetting import end_of
+from syncpoint.saga.forgetting import get_purged_outcome
 from syncpoint.saga.function import SagaFunction
 from syncpoint.saga.handles import Handle
-from syncpoint.saga.intervening import Judgement
+from syncpoint.saga.intervening import InterventionResult
 from syncpoint.saga.journals import intervene, read_entries
-from syncpoint.saga.model import Cause, Done, State
-from syncpoint.saga.raised import read_declared
+from syncpoint.saga.model import CompensationCause, SagaFinished, SagaState
+from syncpoint.saga.raised import format_declared_error
 from syncpoint.saga.timeline import Timeline, read_timeline
-from syncpoint.saga.working import NOTHING, current_step
+from syncpoint.saga.working import NULL_RESULT, current_step
 
-POLL_SECONDS_FIRST = 0.05
-POLL_SECONDS_MOST = 1.0
-POLL_SECONDS_HERE = 0.5
+INITIAL_POLL_INTERVAL = 0.05
+MAX_POLL_INTERVAL = 1.0
+LOCAL_POLL_INTERVAL = 0.5
 """For a locally driven saga, whose end is reported directly; the poll only detects parking."""
 
 _T = TypeVar("_T")
 
 
-class Started:
+class RunHandle:
     """A `Handle` for one known run of a saga.
 
     Args:
@@ -52,7 +52,7 @@ class Started:
     def __init__(
         self,
         engine: Callable[[], SagaEngine],
-        definitions: Definitions,
+        definitions: SagaRegistry,
         saga: SagaFunction[..., Any, Any] | None,
         caller_id: str | None,
         saga_id: str,
@@ -62,7 +62,7 @@ class Started:
         self._engine = engine
         self._definitions = definitions
         self._saga = saga
-        self._given = caller_id or saga_id
+        self._caller_id = caller_id or saga_id
         self._id = saga_id
         self._run = run
         self._transaction = transaction
@@ -72,10 +72,10 @@ class Started:
 
     @property
     def id(self) -> str:
-        return self._given
+        return self._caller_id
 
     async def result(self) -> Any:
-        self._refuse_before_its_commit()
+        self._check_outside_start_transaction()
         step = current_step()
         if step is None or step.worker is None:
             return await self._wait_for_result()
@@ -83,33 +83,41 @@ class Started:
             return await self._wait_for_result()
 
     async def _wait_for_result(self) -> Any:
-        interval, polled = POLL_SECONDS_FIRST, Course()
+        interval, polled = INITIAL_POLL_INTERVAL, SagaJournalState()
         while True:
             engine = self._engine()
             is_local = self._run in engine.drivers
-            done = await engine.until_told(self._run, POLL_SECONDS_HERE if is_local else interval)
+            done = await engine.wait_for_outcome(
+                self._run, LOCAL_POLL_INTERVAL if is_local else interval
+            )
             if done is not None:
-                return self._outcome(done)
+                return self._return_or_raise(done)
             driver = engine.drivers.get(self._run)
             if driver is None:
-                polled = await self._read(polled)
-            state = polled if driver is None else driver.core.course
+                polled = await self._read_state(polled)
+            state = polled if driver is None else driver.machine.journal_state
             if state.done is not None:
-                return self._outcome(state.done)
-            is_durable = driver is None or driver.core.is_written
-            if is_durable and state.state is State.FAILED_TO_COMPENSATE:
+                return self._return_or_raise(state.done)
+            is_durable = driver is None or driver.machine.is_written
+            if is_durable and state.state is SagaState.FAILED_TO_COMPENSATE:
                 remaining = [
-                    f"{step.started.name} is parked" for step in state.left() if step.is_parked
+                    f"{step.started.name} is parked"
+                    for step in state.steps_to_undo()
+                    if step.is_parked
                 ]
-                raise self._failed(state.cause, (*remaining, *state.children.blocked.values()))
-            reason = engine.why_left(self._run, polled.entries) if driver is None else ""
+                raise self._compensation_error(
+                    state.cause, (*remaining, *state.children.blocked.values())
+                )
+            reason = engine.explain_blocked(self._run, polled.entries) if driver is None else ""
             if reason or (driver is None and self._saga is None and polled.parked):
-                raise self._stuck(f"it is parked, {polled.parked}" if polled.parked else reason)
-            interval = min(interval * 2, POLL_SECONDS_MOST)
+                raise self._blocked_error(
+                    f"it is parked, {polled.parked}" if polled.parked else reason
+                )
+            interval = min(interval * 2, MAX_POLL_INTERVAL)
 
-    async def status(self) -> State:
-        self._refuse_before_its_commit()
-        return (await self._read()).state
+    async def status(self) -> SagaState:
+        self._check_outside_start_transaction()
+        return (await self._read_state()).state
 
     async def doing(self) -> list[str]:
         timeline = await self._timeline()
@@ -119,70 +127,70 @@ class Started:
         return (await self._timeline()).progress
 
     async def _timeline(self) -> Timeline:
-        self._refuse_before_its_commit()
+        self._check_outside_start_transaction()
         return read_timeline(await read_entries(self._engine().journal, self._run))
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():
             raise ConfigurationError(f"cancel({reason!r:.80}): say why: the reason is recorded")
-        self._refuse_before_its_commit()
+        self._check_outside_start_transaction()
 
-        def judge(state: Course) -> Judgement:
+        def judge(state: SagaJournalState) -> InterventionResult:
             action = intervening.compensate if state.parked else intervening.cancel
             return action(state, "its caller", reason)
 
         engine = self._engine()
         result = await intervene(engine.journal, self._id, judge, engine.clock.now_ms)
         if result is None:
-            raise self._forgotten()
-        if result.contradicts:
-            raise TransactionError(f"saga {self._id} {result.told}")
+            raise self._purged_error()
+        if result.is_rejected:
+            raise TransactionError(f"saga {self._id} {result.message}")
         driver = engine.drivers.get(self._run)
         if driver is not None:
-            await driver.look()
+            await driver.poll_journal()
 
-    def _refuse_before_its_commit(self) -> None:
-        if self._transaction is not None and running() is self._transaction:
+    def _check_outside_start_transaction(self) -> None:
+        if self._transaction is not None and active_transaction() is self._transaction:
             raise TransactionError(
                 f"saga {self._id} begins when this transaction has committed: ask for its result "
                 "and its status outside"
             )
 
-    async def _read(self, known: Course | None = None) -> Course:
+    async def _read_state(self, known: SagaJournalState | None = None) -> SagaJournalState:
         """Read the saga's state, continuing from `known` if given."""
         journal = self._engine().journal
         run: SagaRun | None = await journal.find_saga(self._id)
         if run is None or run.start.run != self._run:
-            return await self._read_end(journal)
-        state = known or Course()
+            return await self._read_purged_state(journal)
+        state = known or SagaJournalState()
         if run.entries > state.entries:
-            state.take(await read_entries(journal, self._run, state.entries))
+            state.apply_entries(await read_entries(journal, self._run, state.entries))
         return state
 
-    async def _read_end(self, journal: Journal) -> Course:
+    async def _read_purged_state(self, journal: Journal) -> SagaJournalState:
         """Return the final state of a saga whose journal has been purged."""
         run = await journal.forgotten_saga(self._id)
         if run is None or run.start.run != self._run:
-            raise self._forgotten()
-        state = Course()
-        state.done = end_of(run)
+            raise self._purged_error()
+        state = SagaJournalState()
+        state.done = get_purged_outcome(run)
         return state
 
-    def _refuse_without_result(self) -> None:
+    def _check_returns_none(self) -> None:
         """Raise `TransactionError` for a purged result, unless the function returns None anyway."""
-        if self._saga is None or self._saga.hints_now()["return"] not in (None, type(None)):
+        if self._saga is None or self._saga.resolve_hints()["return"] not in (None, type(None)):
             raise TransactionError(
                 f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
                 "result was kept for saga_retention: keep it yourself, or raise that setting"
             )
 
-    def _stuck(self, reason: str) -> TransactionError:
+    def _blocked_error(self, reason: str) -> TransactionError:
         return TransactionError(
             f"saga {self._id} cannot continue in this process: {reason}. `syncpoint sagas show "
             f"{self._id}` lists the options; then ask for its result again"
         )
 
-    def _forgotten(self) -> TransactionError:
+    def _purged_error(self) -> TransactionError:
         return TransactionError(
             f"the log has no saga {self._id} of this call any more: it ended longer ago than "
             "saga_retention, or the transaction that was to start it aborted"
@@ -190,28 +198,30 @@ class Started:
 
     # Converting the outcome.
 
-    def _outcome(self, done: Done) -> Any:
-        if done.state is State.COMPLETED:
+    def _return_or_raise(self, done: SagaFinished) -> Any:
+        if done.state is SagaState.COMPLETED:
             if not done.result:
-                self._refuse_without_result()
+                self._check_returns_none()
             if self._saga is None:
                 return to_plain(done.result)
-            return self._saga.result.decode(done.result or NOTHING, ignore_unknown=True)
-        if done.state is State.COMPENSATED:
-            cause = self._raised(done.cause)
-            raise SagaCompensated(self._id, _told(done.cause)) from cause
+            return self._saga.result.decode(done.result or NULL_RESULT, ignore_unknown=True)
+        if done.state is SagaState.COMPENSATED:
+            cause = self._rebuild_exception(done.cause)
+            raise SagaCompensated(self._id, _format_cause(done.cause)) from cause
         remaining = [
             f"{skipped.step} was skipped by {skipped.by}: {skipped.reason}"
             for skipped in done.skipped
         ]
-        raise self._failed(done.cause, tuple(remaining))
+        raise self._compensation_error(done.cause, tuple(remaining))
 
-    def _failed(self, cause: Cause | None, remaining: tuple[str, ...]) -> CompensationFailed:
-        error = CompensationFailed(self._id, _told(cause), remaining)
-        error.__cause__ = self._raised(cause)
+    def _compensation_error(
+        self, cause: CompensationCause | None, remaining: tuple[str, ...]
+    ) -> CompensationFailed:
+        error = CompensationFailed(self._id, _format_cause(cause), remaining)
+        error.__cause__ = self._rebuild_exception(cause)
         return error
 
-    def _raised(self, cause: Cause | None) -> Exception | None:
+    def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
         """Return the exception that caused compensation, as its own class if a step declares it."""
         if cause is None:
             return None
@@ -219,20 +229,20 @@ class Started:
         if step is not None:
             return step.errors.decode(cause.value)
         if not cause.error:  # a declared error, of a step that this process does not have
-            name, _, text = read_declared(cause.value).partition(": ")
+            name, _, text = format_declared_error(cause.value).partition(": ")
             return StepFailed(name, text)
         return StepFailed(cause.error, cause.message)
 
 
-def _told(cause: Cause | None) -> str:
+def _format_cause(cause: CompensationCause | None) -> str:
     if cause is None:
         return "its reason is not known"
     if not cause.error:
-        return read_declared(cause.value)
+        return format_declared_error(cause.value)
     return f"{cause.error}: {cause.message}" if cause.message else cause.error
 
 
-class StartedBlocking:
+class BlockingHandleAdapter:
     """A `BlockingHandle` that runs a handle's methods on the coordinator's loop through `wait`."""
 
     def __init__(
@@ -251,8 +261,8 @@ class StartedBlocking:
     def result(self) -> Any:
         return self._wait(self._handle.result())
 
-    def status(self) -> State:
-        status: State = self._wait(self._handle.status())
+    def status(self) -> SagaState:
+        status: SagaState = self._wait(self._handle.status())
         return status
 
     def doing(self) -> list[str]:

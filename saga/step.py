@@ -12,12 +12,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.saga.compensation import Compensation, Unknown
-from syncpoint.saga.model import Manner
-from syncpoint.saga.objects import Objects
+from syncpoint.saga.compensation import CompensationFunction, Unknown
+from syncpoint.saga.model import StepMode
+from syncpoint.saga.objects import InstanceRegistry
 from syncpoint.saga.options import StepOptions
-from syncpoint.saga.raised import Declared
-from syncpoint.saga.replay import Run
+from syncpoint.saga.raised import DeclaredErrorCodec
+from syncpoint.saga.replay import FunctionRunner
 from syncpoint.saga.signature import RecordedFunction
 
 P = ParamSpec("P")
@@ -36,29 +36,34 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
     KIND = "step"
 
     def __init__(
-        self, function: Any, options: StepOptions, objects: Objects, name: str | None = None
+        self,
+        function: Any,
+        options: StepOptions,
+        objects: InstanceRegistry,
+        name: str | None = None,
     ) -> None:
         """Raise `ConfigurationError` if the function or the options are invalid."""
         super().__init__(function, objects, name)
-        self.options = options.validate(self.shown)
-        self.errors = Declared(options.errors, self.shown)
-        self.kind = options.kind(compensatable=False)
-        self.undo: Compensation | None = None
+        self.options = options.validate(self.display_name)
+        self.errors = DeclaredErrorCodec(options.errors, self.display_name)
+        self.policy = options.to_policy(compensatable=False)
+        self.compensator: CompensationFunction | None = None
         self._is_checked = False
 
     # Used by saga functions.
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         run = asyncio_compat.running_loop()
-        if not isinstance(run, Run):
+        if not isinstance(run, FunctionRunner):
             raise TransactionError(
-                f"{self.shown} is a step, and no saga is running here: call it in a function with "
+                f"{self.display_name} is a step, and no saga is running here: call it in a "
+                "function with "
                 f"@sagas.saga. The function itself is {self.name}.function"
             )
-        self.refuse_if_replaced()
+        self.check_not_replaced()
         self.check()
-        pending = run.perform(self, *self.parameters.encode(args, kwargs))
-        coroutine = run.handed_out.verb(self.name, pending)
+        pending = run.call_step(self, *self.parameters.encode(args, kwargs))
+        coroutine = run.issued_calls.track_as(self.name, pending)
         result: Any = coroutine if run.thread is None else run.thread.wait(coroutine)
         return result  # type: ignore[no-any-return]
 
@@ -71,7 +76,7 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
     ) -> StepFunction[Q, R, C]: ...
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
-        self._reach_through(instance)
+        self._check_instance(instance)
         return self
 
     # Used at definition time.
@@ -101,31 +106,33 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
             ConfigurationError: The parameters do not match, or the step cannot have this
                 compensation.
         """
-        if self.undo is not None:
+        if self.compensator is not None:
             raise ConfigurationError(
-                f"{self.shown} has two compensations, {self.undo.shown} and another: keep one"
+                f"{self.display_name} has two compensations, "
+                f"{self.compensator.display_name} and another: keep one"
             )
-        if self.kind.pivot or self.kind.harmless:
-            role = "the pivot, after which nothing is undone" if self.kind.pivot else "harmless"
-            raise ConfigurationError(f"{self.shown} is {role}: it has no compensation")
-        receives_unknown = self.kind.manner is Manner.PLAIN
-        self.undo = Compensation(function, self, gets_unknown=receives_unknown)
-        self.kind = self.options.kind(compensatable=True)
+        if self.policy.pivot or self.policy.harmless:
+            role = "the pivot, after which nothing is undone" if self.policy.pivot else "harmless"
+            raise ConfigurationError(f"{self.display_name} is {role}: it has no compensation")
+        receives_unknown = self.policy.mode is StepMode.PLAIN
+        self.compensator = CompensationFunction(function, self, receives_unknown=receives_unknown)
+        self.policy = self.options.to_policy(compensatable=True)
         return function
 
     def check(self) -> None:
         """Raise `ConfigurationError` for a missing compensation or an invalid annotation."""
         if self._is_checked:
             return
-        if self.undo is not None:
-            self.undo.check()
-        elif not (self.kind.pivot or self.kind.retriable or self.kind.harmless):
+        if self.compensator is not None:
+            self.compensator.check()
+        elif not (self.policy.pivot or self.policy.retriable or self.policy.harmless):
             raise ConfigurationError(
-                f"{self.shown} has no compensation, so it could not be undone when a later step "
+                f"{self.display_name} has no compensation, so it could not be undone when "
+                "a later step "
                 f"fails: write one with @{self.name}.compensation, or say that it is "
                 "harmless=True, retriable=True (after the pivot) or pivot=True itself"
             )
-        self.hints_now()
+        self.resolve_hints()
         self._is_checked = True
 
     # Used by the engine.
@@ -139,8 +146,16 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
                 registered.
             TransactionError: The values no longer match the annotations.
         """
-        if self.undo is None:
-            raise ConfigurationError(f"{self.shown} has no compensation any more: write it again")
+        if self.compensator is None:
+            raise ConfigurationError(
+                f"{self.display_name} has no compensation any more: write it again"
+            )
         args, kwargs = self.parameters.decode(arguments)
         first = Unknown() if result is None else self.result.decode(result)
-        return partial(self.undo.function, *self.itself(self.undo), first, *args, **kwargs)
+        return partial(
+            self.compensator.function,
+            *self.self_arguments(self.compensator),
+            first,
+            *args,
+            **kwargs,
+        )

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from functools import cache
 
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.saga.threads import Holder
+from syncpoint.saga.threads import Evictable
 
-_suspended: dict[Holder, tuple[int, asyncio.AbstractEventLoop]] = {}
+_suspended: dict[Evictable, tuple[int, asyncio.AbstractEventLoop]] = {}
 """The process id and the event loop that drive each function."""
 
 
-def register(function: Holder) -> None:
+def register(function: Evictable) -> None:
     """Keep `function`, which the running event loop drives, until `unregister`."""
     loop = asyncio_compat.running_loop()
     if loop is not None:
@@ -28,7 +28,7 @@ def register(function: Holder) -> None:
         _suspended[function] = os.getpid(), loop
 
 
-def unregister(function: Holder) -> None:
+def unregister(function: Evictable) -> None:
     """Release a function that has ended or was closed."""
     _suspended.pop(function, None)
 
@@ -42,7 +42,7 @@ def _close_where(is_abandoned: Callable[[asyncio.AbstractEventLoop], bool]) -> N
     pid = os.getpid()  # a forked child lacks the threads of synchronous saga functions
     for function, (owner, loop) in _suspended.copy().items():
         if owner == pid and is_abandoned(loop) and _suspended.pop(function, None) is not None:
-            function.put_aside()
+            function.evict()
 
 
 @cache

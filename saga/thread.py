@@ -15,12 +15,12 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.coordinator.runtime.shortage import RunsShort
+from syncpoint.coordinator.runtime.shortage import ResourceExhausted
 
 _T = TypeVar("_T")
 
 
-class _Ended:
+class _CallResult:
     def __init__(self, value: Any, error: BaseException | None) -> None:
         self.value = value
         self.error = error
@@ -31,7 +31,7 @@ class _Ended:
         return self.value
 
 
-class Thread:
+class SyncFunctionThread:
     """Bridge between a synchronous saga function, which calls `wait`, and `loop`, which awaits
     `run`.
     """
@@ -41,8 +41,8 @@ class Thread:
         """The context in which the function runs."""
         self._loop = loop
         self._function = function
-        self._wanted: SimpleQueue[Coroutine[Any, Any, Any] | _Ended] = SimpleQueue()
-        self._answers: SimpleQueue[_Ended] = SimpleQueue()
+        self._requests: SimpleQueue[Coroutine[Any, Any, Any] | _CallResult] = SimpleQueue()
+        self._responses: SimpleQueue[_CallResult] = SimpleQueue()
 
     async def run(self) -> Any:
         """Call the function in a new thread, await its requests, and return or raise its outcome.
@@ -53,26 +53,26 @@ class Thread:
         try:
             thread.start()
         except (RuntimeError, MemoryError) as error:
-            raise RunsShort(str(error) or "no memory is left") from error
+            raise ResourceExhausted(str(error) or "no memory is left") from error
         while True:
-            request = self._wanted.get()
-            if isinstance(request, _Ended):
+            request = self._requests.get()
+            if isinstance(request, _CallResult):
                 return request.result()
             try:
-                response = _Ended(await request, None)
+                response = _CallResult(await request, None)
             except BaseException as error:  # GeneratorExit too: it ends the thread
-                response = _Ended(None, error)
-            self._answers.put(response)
+                response = _CallResult(None, error)
+            self._responses.put(response)
 
     def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Await a coroutine on the loop and return its result. Called in the function's thread."""
-        self._wanted.put(coroutine)
-        response: _T = self._answers.get().result()
+        self._requests.put(coroutine)
+        response: _T = self._responses.get().result()
         return response
 
     def _call(self) -> None:
         asyncio_compat.set_running_loop(self._loop)  # steps look it up; no other loop can start
         try:
-            self._wanted.put(_Ended(self.context.run(self._function), None))
+            self._requests.put(_CallResult(self.context.run(self._function), None))
         except BaseException as error:
-            self._wanted.put(_Ended(None, error))
+            self._requests.put(_CallResult(None, error))

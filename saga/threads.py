@@ -20,127 +20,127 @@ from queue import SimpleQueue
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from syncpoint.coordinator.runtime.logs import log_event, retry_level
-from syncpoint.coordinator.runtime.shortage import is_short
+from syncpoint.coordinator.runtime.shortage import is_resource_exhaustion
 
 logger = logging.getLogger("syncpoint.sagas")
 
-PATIENCE_SECONDS = 1.0
+INITIAL_STALL_TIMEOUT = 1.0
 """If no step ends for this long while others queue, they may be deadlocked, so one more starts.
 
 The timeout doubles until a step has ended.
 """
-PATIENCE_SECONDS_MOST = 60.0
-PAUSE_SECONDS = 0.05
+MAX_STALL_TIMEOUT = 60.0
+INITIAL_BACKOFF = 0.05
 """Seconds before retrying after the system refused to create a thread. It doubles."""
-PAUSE_SECONDS_MOST = 1.0
+MAX_BACKOFF = 1.0
 
 _T = TypeVar("_T")
 
 
-class Holder(Protocol):
+class Evictable(Protocol):
     """A saga function that occupies a thread."""
 
-    def put_aside(self) -> None:
+    def evict(self) -> None:
         """Release the thread."""
 
 
-class Threads:
+class SagaThreadPool:
     """Limits the threads of synchronous steps and saga functions. Used on one event loop."""
 
     def __init__(self, limit: int) -> None:
-        self._most = limit
-        self._functions: dict[Holder, None] = {}
+        self._limit = limit
+        self._functions: dict[Evictable, None] = {}
         """In least recently used order."""
-        self._at_work = 0
-        self._line: deque[asyncio.Future[None]] = deque()
-        self._patience = PATIENCE_SECONDS
-        self._alarm: asyncio.TimerHandle | None = None
+        self._slots_in_use = 0
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._stall_timeout = INITIAL_STALL_TIMEOUT
+        self._stall_timer: asyncio.TimerHandle | None = None
 
     # For saga functions.
 
-    def hold(self, function: Holder) -> None:
+    def reserve(self, function: Evictable) -> None:
         """Reserve a thread for a function about to run, evicting the least recently used."""
         self._functions.pop(function, None)
-        while len(self._functions) >= self._most:
-            next(iter(self._functions)).put_aside()
+        while len(self._functions) >= self._limit:
+            next(iter(self._functions)).evict()
         self._functions[function] = None
 
-    def release(self, function: Holder) -> None:
+    def release(self, function: Evictable) -> None:
         """Release the reservation of a function whose thread has ended."""
         self._functions.pop(function, None)
 
-    def put_all_aside(self) -> None:
+    def evict_all(self) -> None:
         """Evict all waiting functions, because the system cannot create more threads."""
         for function in list(self._functions):
-            function.put_aside()
+            function.evict()
 
     # For steps.
 
-    async def one(self) -> Worker:
+    async def acquire_thread(self) -> StepThread:
         """Wait for a slot and return a new thread for one call of a step."""
-        await self._acquire()
-        loop, delay, failures = asyncio.get_running_loop(), PAUSE_SECONDS, 0
+        await self._acquire_slot()
+        loop, delay, failures = asyncio.get_running_loop(), INITIAL_BACKOFF, 0
         try:
             while True:
                 try:
-                    return Worker(loop, self._acquire, self._ended)
+                    return StepThread(loop, self._acquire_slot, self._release_slot)
                 except (RuntimeError, MemoryError) as error:
-                    if not is_short(error):
+                    if not is_resource_exhaustion(error):
                         raise
                     failures += 1
-                    say_short(failures, "a step waits", error)
-                self.put_all_aside()
+                    log_shortage(failures, "a step waits", error)
+                self.evict_all()
                 await asyncio.sleep(delay)
-                delay = min(delay * 2, PAUSE_SECONDS_MOST)
+                delay = min(delay * 2, MAX_BACKOFF)
         except BaseException:
-            self._ended()
+            self._release_slot()
             raise
 
-    async def _acquire(self, *, first: bool = False) -> None:
+    async def _acquire_slot(self, *, first: bool = False) -> None:
         """Take a slot; `first` is for a step that already has a thread, so that it ends soon."""
-        if self._at_work < self._most and not self._line:
-            self._at_work += 1
+        if self._slots_in_use < self._limit and not self._waiters:
+            self._slots_in_use += 1
             return
         waiter = asyncio.get_running_loop().create_future()
-        (self._line.appendleft if first else self._line.append)(waiter)
-        if self._alarm is None:
-            self._watch()
+        (self._waiters.appendleft if first else self._waiters.append)(waiter)
+        if self._stall_timer is None:
+            self._reset_stall_timer()
         try:
             await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
-                self._ended()
+                self._release_slot()
             raise
 
-    def _ended(self) -> None:
-        self._patience = PATIENCE_SECONDS
-        if not self._let_one_in():
-            self._at_work -= 1
-        self._watch()
+    def _release_slot(self) -> None:
+        self._stall_timeout = INITIAL_STALL_TIMEOUT
+        if not self._wake_next():
+            self._slots_in_use -= 1
+        self._reset_stall_timer()
 
-    def _let_one_in(self) -> bool:
-        while self._line:
-            waiter = self._line.popleft()
+    def _wake_next(self) -> bool:
+        while self._waiters:
+            waiter = self._waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 return True
         return False
 
-    def _watch(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
-        if self._line:
+    def _reset_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+        if self._waiters:
             loop = asyncio.get_running_loop()
-            self._alarm = loop.call_later(self._patience, self._one_more)
+            self._stall_timer = loop.call_later(self._stall_timeout, self._admit_extra)
 
-    def _one_more(self) -> None:
-        self._patience = min(self._patience * 2, PATIENCE_SECONDS_MOST)
-        self._at_work += self._let_one_in()
-        self._watch()
+    def _admit_extra(self) -> None:
+        self._stall_timeout = min(self._stall_timeout * 2, MAX_STALL_TIMEOUT)
+        self._slots_in_use += self._wake_next()
+        self._reset_stall_timer()
 
 
-class Worker:
+class StepThread:
     """A thread for one call of a step. The constructor raises if the system refuses a thread.
 
     It starts with a slot. `acquire` takes a slot and `release` frees one, both on `loop`.
@@ -158,8 +158,8 @@ class Worker:
         self._has_slot = True
         self._has_ended = False
         self._waits = 0
-        self._wanted: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        threading.Thread(target=self._work, name="syncpoint step", daemon=True).start()
+        self._jobs: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        threading.Thread(target=self._run, name="syncpoint step", daemon=True).start()
 
     async def call(self, function: Callable[[], _T]) -> _T:
         """Run a synchronous function in the thread and return its result. Call this only once.
@@ -178,9 +178,9 @@ class Worker:
                 outcome: Callable[[], _T] = partial(_return, context.run(function))
             except BaseException as error:
                 outcome = partial(_raise, error)
-            self._tell(end, outcome)
+            self._call_on_loop(end, outcome)
 
-        self._wanted.put(run)
+        self._jobs.put(run)
         return (await future)()
 
     @asynccontextmanager
@@ -189,7 +189,7 @@ class Worker:
 
         Blocks may overlap, and may run on the event loop of another coordinator.
         """
-        self._tell(self._begin_wait)
+        self._call_on_loop(self._begin_wait)
         try:
             yield
         finally:
@@ -218,24 +218,24 @@ class Worker:
             self._has_slot = False
             self._release()
 
-    def _ended(self) -> None:
+    def _on_exit(self) -> None:
         self._has_ended = True
         self._free_slot()
 
     def dismiss(self) -> None:
         """End the thread, after its call if one is running."""
-        self._wanted.put(lambda: None)
+        self._jobs.put(lambda: None)
 
-    def _work(self) -> None:
-        self._wanted.get()()
-        self._tell(self._ended)
+    def _run(self) -> None:
+        self._jobs.get()()
+        self._call_on_loop(self._on_exit)
 
-    def _tell(self, call: Callable[..., None], *args: Any) -> None:
+    def _call_on_loop(self, call: Callable[..., None], *args: Any) -> None:
         with suppress(RuntimeError):  # the loop is closed, so nothing waits for this
             self._loop.call_soon_threadsafe(call, *args)
 
 
-def say_short(failures: int, subject: str, error: BaseException) -> None:
+def log_shortage(failures: int, subject: str, error: BaseException) -> None:
     """Log a resource shortage, at a level that depends on the number of failures."""
     reason = str(error) or type(error).__name__
     message = "%s because this process is short of resources: %s"

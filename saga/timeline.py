@@ -13,41 +13,41 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.values.stored import SECRET, to_plain
-from syncpoint.saga.course import Course
+from syncpoint.saga.course import SagaJournalState
 from syncpoint.saga.masking import mask_by_schema
 from syncpoint.saga.model import (
-    Awaited,
+    AttemptFailed,
     CancelRequested,
-    Cause,
-    Compensating,
+    CompensationCause,
     CompensationEnded,
+    CompensationSkipped,
     CompensationStarted,
     DeclaredError,
-    Done,
-    Ended,
-    Entry,
-    Failed,
-    GivenUp,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
+    JournalEntry,
     JournalEvent,
-    Operation,
-    Owner,
-    Parked,
-    Received,
-    Result,
-    Resumed,
-    Sent,
-    SentId,
-    SetAside,
-    Skipped,
-    Started,
-    State,
-    StepAnswer,
+    OperationKind,
+    OwnerChanged,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    SentEventId,
+    StepAbandoned,
+    StepEnded,
     StepFailure,
-    Validated,
+    StepOutcome,
+    StepResult,
+    StepStarted,
 )
-from syncpoint.saga.raised import read_declared
+from syncpoint.saga.raised import format_declared_error
 
-ENCODED = "payloads are encoded: set payload_codec to see them"
+ENCODED_NOTICE = "payloads are encoded: set payload_codec to see them"
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -114,7 +114,7 @@ class Timeline(msgspec.Struct):
     runs, `awaits` lists the events that it waits for and `until_ms` is the time of its next timer.
     """
 
-    state: State = State.RUNNING
+    state: SagaState = SagaState.RUNNING
     steps: list[StepLine] = msgspec.field(default_factory=list)
     said: list[Said] = msgspec.field(default_factory=list)
     owner: str = ""
@@ -134,14 +134,14 @@ class Timeline(msgspec.Struct):
 
     def doing(self) -> list[str]:
         """Describe the running operations, their failure counts and what the saga waits for."""
-        activities = [ENCODED] if self.encoded else []
+        activities = [ENCODED_NOTICE] if self.encoded else []
         for step in self.steps:
             for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
                 if work is not None and work.ended_ms is None:
                     failures = len(work.failures)
                     activities.append(f"{label}, failed {failures} times" if failures else label)
         activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
-        until = "" if self.until_ms is None else f" until {_shown_time(self.until_ms)}"
+        until = "" if self.until_ms is None else f" until {_format_time(self.until_ms)}"
         if self.awaits:
             activities.append(f"waits for event {' or '.join(self.awaits)}{until}")
         elif until:
@@ -149,89 +149,96 @@ class Timeline(msgspec.Struct):
         return activities
 
 
-def _shown_time(at_ms: int) -> str:
+def _format_time(at_ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     except (OverflowError, ValueError):  # centuries from now
         return "the end of time"
 
 
-def read_timeline(entries: Iterable[Entry]) -> Timeline:
+def read_timeline(entries: Iterable[JournalEntry]) -> Timeline:
     """Build the timeline of a whole journal. Raises `ProtocolError` if it is inconsistent."""
-    builder = _Reader()
+    builder = _TimelineBuilder()
     for entry in entries:
         for event in entry.events:
-            builder.take(event, entry.clock_ms)
-    return builder.end()
+            builder.apply(event, entry.clock_ms)
+    return builder.build()
 
 
-class _Reader:
+class _TimelineBuilder:
     """Builds a `Timeline` from journal events."""
 
     def __init__(self) -> None:
-        self.course = Course()
-        self.line = Timeline()
+        self.state = SagaJournalState()
+        self.timeline = Timeline()
         self._steps: dict[str, StepLine] = {}
-        self._events: dict[SentId, EventLine] = {}
-        self._shapes: dict[str, set[bytes]] = {}
+        self._events: dict[SentEventId, EventLine] = {}
+        self._schemas: dict[str, set[bytes]] = {}
 
-    def take(self, event: JournalEvent, clock_ms: int) -> None:
-        self.course.apply(event, standing=True)
+    def apply(self, event: JournalEvent, clock_ms: int) -> None:
+        self.state.apply(event, durable=True)
         match event:
-            case Started(step, name, arguments):
+            case StepStarted(step, name, arguments):
                 self._steps[step] = StepLine(
-                    clock_ms, step=step, name=name, arguments=_value(arguments)
+                    clock_ms, step=step, name=name, arguments=_decode_for_display(arguments)
                 )
-            case Failed(step, operation, failure):
-                self._of(step, operation).failures.append(Failure(clock_ms, _shown(failure)))
-            case Ended(step, outcome, ended_ms):
-                self._end(step, outcome, ended_ms)
-            case CompensationStarted(step, result, answer=outcome):
-                happened = GivenUp() if result is None else Result(result)
-                self._end(step, outcome or happened, clock_ms)
+            case AttemptFailed(step, operation, failure):
+                self._get_operation(step, operation).failures.append(
+                    Failure(clock_ms, _format_failure(failure))
+                )
+            case StepEnded(step, outcome, ended_ms):
+                self._end_step(step, outcome, ended_ms)
+            case CompensationStarted(step, result, outcome=outcome):
+                happened = StepAbandoned() if result is None else StepResult(result)
+                self._end_step(step, outcome or happened, clock_ms)
                 self._steps[step].compensation = Work(clock_ms)
             case CompensationEnded(step, needed):
-                self._end(step, GivenUp(), clock_ms)
-                compensation = self._undo(step, clock_ms)
+                self._end_step(step, StepAbandoned(), clock_ms)
+                compensation = self._get_compensation(step, clock_ms)
                 compensation.state, compensation.ended_ms = (
                     "compensated" if needed else "not needed",
                     clock_ms,
                 )
-            case Owner(member):
-                self.line.owner, self.line.owners = member, self.line.owners + bool(member)
-            case Done():
-                self._done(event, clock_ms)
-            case Compensating(cause):
-                self.line.cause = _why(cause)
-            case Parked(reason, str()):
-                self.line.parked = reason
+            case OwnerChanged(member):
+                self.timeline.owner, self.timeline.owners = (
+                    member,
+                    self.timeline.owners + bool(member),
+                )
+            case SagaFinished():
+                self._finish(event, clock_ms)
+            case SagaCompensating(cause):
+                self.timeline.cause = _format_cause(cause)
+            case SagaParked(reason, str()):
+                self.timeline.parked = reason
             case _:
-                self._hear(event, clock_ms)
+                self._apply_external(event, clock_ms)
 
-    def _hear(self, event: JournalEvent, clock_ms: int) -> None:
+    def _apply_external(self, event: JournalEvent, clock_ms: int) -> None:
         match event:
             case CancelRequested(by, reason):
-                self.line.said.append(Said(clock_ms, by, "cancel", reason))
-            case Resumed(by, reason):
-                self.line.said.append(Said(clock_ms, by, "resume", reason))
-            case Skipped(step, by, reason):
-                self.line.said.append(Said(clock_ms, by, f"skip {step}", reason))
-                compensation = self._undo(step, clock_ms)
+                self.timeline.said.append(Said(clock_ms, by, "cancel", reason))
+            case SagaResumed(by, reason):
+                self.timeline.said.append(Said(clock_ms, by, "resume", reason))
+            case CompensationSkipped(step, by, reason):
+                self.timeline.said.append(Said(clock_ms, by, f"skip {step}", reason))
+                compensation = self._get_compensation(step, clock_ms)
                 compensation.state, compensation.ended_ms = "skipped", clock_ms
-            case Sent(name, key, value, by):
-                line = EventLine(clock_ms, name, key, _value(value), by)
+            case EventSent(name, key, value, by):
+                line = EventLine(clock_ms, name, key, _decode_for_display(value), by)
                 self._events.setdefault(event.id, line)
-            case Awaited(_, name, schema):
-                self._shapes.setdefault(name, set()).add(schema)
-            case Validated(sent, value) if SECRET.encode() in value:
-                self._events[sent].value = _value(value)  # only this form marks the secrets
-            case Received(_, sent):
+            case EventAwaited(_, name, schema):
+                self._schemas.setdefault(name, set()).add(schema)
+            case EventValidated(sent, value) if SECRET.encode() in value:
+                self._events[sent].value = _decode_for_display(
+                    value
+                )  # only this form marks the secrets
+            case EventReceived(_, sent):
                 self._events[sent].state = "received"
-            case SetAside(sent, reason):
+            case EventRejected(sent, reason):
                 self._events[sent].state, self._events[sent].error = "set aside", reason
 
-    def end(self) -> Timeline:
-        timeline, state = self.line, self.course
+    def build(self) -> Timeline:
+        timeline, state = self.timeline, self.state
         timeline.state, timeline.steps = state.state, list(self._steps.values())
         parked = [
             candidate
@@ -250,59 +257,59 @@ class _Reader:
             timeline.awaited_children = [saga for links in attached for saga in links]
         timeline.events = list(self._events.values())
         for event in timeline.events:
-            for schema in self._shapes.get(event.name, ()):
+            for schema in self._schemas.get(event.name, ()):
                 event.value = mask_by_schema(event.value, schema)
-        timeline.progress = None if state.progress is None else _value(state.progress)
-        if state.resting is not None and not timeline.parked:
-            timeline.awaits, timeline.until_ms = list(state.resting.events), state.resting.until_ms
+        timeline.progress = None if state.progress is None else _decode_for_display(state.progress)
+        if state.idle is not None and not timeline.parked:
+            timeline.awaits, timeline.until_ms = list(state.idle.events), state.idle.until_ms
         return timeline
 
-    def _end(self, step: str, outcome: StepAnswer, ended_ms: int) -> None:
+    def _end_step(self, step: str, outcome: StepOutcome, ended_ms: int) -> None:
         """Set a step's final state, unless it already has one."""
         line = self._steps[step]
         if line.ended_ms is not None:
             return
         line.ended_ms = ended_ms
         match outcome:
-            case Result(value):
-                line.state, line.result = "succeeded", _value(value)
-            case GivenUp():
+            case StepResult(value):
+                line.state, line.result = "succeeded", _decode_for_display(value)
+            case StepAbandoned():
                 line.state = "given up"
             case DeclaredError():
-                line.state, line.error = "refused", _shown(outcome)
+                line.state, line.error = "refused", _format_failure(outcome)
             case StepFailure():
-                line.state, line.error = "failed", _shown(outcome)
+                line.state, line.error = "failed", _format_failure(outcome)
 
-    def _of(self, step: str, operation: Operation) -> Work:
+    def _get_operation(self, step: str, operation: OperationKind) -> Work:
         line = self._steps[step]
-        return line if operation is Operation.STEP else line.compensation or line
+        return line if operation is OperationKind.STEP else line.compensation or line
 
-    def _undo(self, step: str, clock_ms: int) -> Work:
+    def _get_compensation(self, step: str, clock_ms: int) -> Work:
         """Return the step's compensation, creating it if it never had to start."""
         line = self._steps[step]
         line.compensation = line.compensation or Work(clock_ms)
         return line.compensation
 
-    def _done(self, done: Done, clock_ms: int) -> None:
-        self.line.ended_ms = clock_ms
-        if done.state is State.COMPLETED:
-            self.line.result = _value(done.result)
+    def _finish(self, done: SagaFinished, clock_ms: int) -> None:
+        self.timeline.ended_ms = clock_ms
+        if done.state is SagaState.COMPLETED:
+            self.timeline.result = _decode_for_display(done.result)
 
 
-def _value(data: bytes) -> Any:
+def _decode_for_display(data: bytes) -> Any:
     try:
         return to_plain(data)
     except ValueError:  # only displayed, so an unreadable value is not an error
         return repr(data)
 
 
-def _shown(failure: StepFailure | DeclaredError) -> str:
+def _format_failure(failure: StepFailure | DeclaredError) -> str:
     if isinstance(failure, DeclaredError):
-        return read_declared(failure.value)
+        return format_declared_error(failure.value)
     return f"{failure.error}: {failure.message}" if failure.message else failure.error
 
 
-def _why(cause: Cause) -> str:
+def _format_cause(cause: CompensationCause) -> str:
     if cause.error:
-        return _shown(StepFailure(cause.error, cause.message))
-    return read_declared(cause.value)
+        return _format_failure(StepFailure(cause.error, cause.message))
+    return format_declared_error(cause.value)

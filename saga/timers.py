@@ -19,24 +19,24 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from syncpoint.saga.model import (
-    Awaited,
-    Ended,
+    EventAwaited,
+    EventReceived,
     JournalEvent,
-    Received,
-    Resting,
-    Slept,
-    Started,
+    SagaIdle,
+    StepEnded,
     StepId,
-    Timer,
+    StepStarted,
+    TimerFired,
     TimerOrigin,
+    TimerSpec,
     TimersSet,
 )
 
-RECORDED_PER_TURN_MAX = 1000
+MAX_RECORDED_PER_TURN = 1000
 """Keeps a `TimersSet` far below the size limit of an entry."""
 
-EARLY_MS_MAX = 50
-EARLY_FRACTION_MAX = 0.001
+MAX_EARLY_MS = 50
+MAX_EARLY_FRACTION = 0.001
 """Timers follow the monotonic clock, so a firing can be recorded slightly before it is due."""
 
 
@@ -68,37 +68,37 @@ class _RecordedTurn(msgspec.Struct):
         has_requests: True if it started a step or a wait for an event.
     """
 
-    versions: list[tuple[Timer, ...]] = []
+    versions: list[tuple[TimerSpec, ...]] = []
     until_ms: int | None = None
     first_until_ms: int | None = None
     has_requests: bool = False
 
     @property
-    def timers(self) -> tuple[Timer, ...]:
+    def timers(self) -> tuple[TimerSpec, ...]:
         return self.versions[-1] if self.versions else ()
 
 
-class _Unconfirmed(msgspec.Struct, frozen=True):
+class _UnconfirmedFiring(msgspec.Struct, frozen=True):
     """A firing given to a timer of another duration. `recorded` is None in an old journal."""
 
-    recorded: Timer | None
-    current: Timer
+    recorded: TimerSpec | None
+    current: TimerSpec
 
 
-class Timers:
+class TimerTracker:
     """The timers of one execution of a saga function, and their counterparts in the journal."""
 
     def __init__(self, history: Iterable[JournalEvent] = ()) -> None:
         self.open: dict[StepId, OpenTimer] = {}
         self._recorded = _read_turns(history)
         self._turn = 0
-        self._set: dict[int, list[Timer]] = {}
+        self._set: dict[int, list[TimerSpec]] = {}
         self._keys: dict[TimerOrigin, StepId] = {}
-        self._ranks: Counter[Timer] = Counter()
+        self._ranks: Counter[TimerSpec] = Counter()
         self._unsaved: set[int] = set()
-        self._unconfirmed: _Unconfirmed | None = None
-        self._fired_changes: set[tuple[Timer, Timer]] = set()
-        self._displaced: Counter[Timer] = Counter()
+        self._unconfirmed: _UnconfirmedFiring | None = None
+        self._fired_changes: set[tuple[TimerSpec, TimerSpec]] = set()
+        self._displaced: Counter[TimerSpec] = Counter()
         self._lag_ms = 0
 
     @property
@@ -106,7 +106,7 @@ class Timers:
         """True if the current turn must confirm that the last firing went to the right timer."""
         return self._unconfirmed is not None
 
-    def start(self, key: StepId, timer: Timer, time_ms: int) -> int:
+    def start(self, key: StepId, timer: TimerSpec, time_ms: int) -> int:
         """Register a timer that the function sets at `time_ms`, and return its due time."""
         origin = TimerOrigin(self._turn, timer, self._ranks[timer])
         self._ranks[timer] += 1
@@ -165,7 +165,7 @@ class Timers:
                 records.append(TimersSet(turn, timers))
         return records
 
-    def match(self, firing: Slept) -> StepId:
+    def match(self, firing: TimerFired) -> StepId:
         """Return the key of the open timer to which a recorded firing belongs.
 
         Raises:
@@ -214,19 +214,19 @@ class Timers:
                         f"{_describe([new])}, and the function sets the former earlier"
                     )
 
-    def _missing_timers(self, fired: OpenTimer) -> Counter[Timer]:
+    def _missing_timers(self, fired: OpenTimer) -> Counter[TimerSpec]:
         """Return the timers that the first version of the code set in this turn, and this lacks."""
         evidence = self._evidence(self._turn)
-        missing: Counter[Timer] = Counter(evidence.versions[0] if evidence.versions else ())
+        missing: Counter[TimerSpec] = Counter(evidence.versions[0] if evidence.versions else ())
         until_ms = evidence.first_until_ms
         if until_ms is not None and all(timer.due_ms != until_ms for timer in self.open.values()):
             # Journals of 0.2.0 have the due time, but not the kind.
             duration_ms = until_ms - (fired.due_ms - fired.origin.timer.duration_ms)
-            missing |= Counter(Timer(kind, duration_ms) for kind in ("sleep", "timeout"))
+            missing |= Counter(TimerSpec(kind, duration_ms) for kind in ("sleep", "timeout"))
         return missing - Counter(self._set[self._turn])
 
     def _match_changed(
-        self, origin: TimerOrigin, recorded: Sequence[Timer], current: Sequence[Timer]
+        self, origin: TimerOrigin, recorded: Sequence[TimerSpec], current: Sequence[TimerSpec]
     ) -> StepId | None:
         """Find the timer in the same position, if the turn differs only in durations."""
         changes = _changes(recorded, current)
@@ -240,11 +240,11 @@ class Timers:
         key = self._keys[TimerOrigin(origin.turn, timer, current[:position].count(timer))]
         if key in self.open:
             self.open[key].is_early = True
-            self._unconfirmed = _Unconfirmed(origin.timer, timer)
+            self._unconfirmed = _UnconfirmedFiring(origin.timer, timer)
             self._fired_changes |= changes
         return key
 
-    def _match_by_position(self, firing: Slept) -> StepId:
+    def _match_by_position(self, firing: TimerFired) -> StepId:
         candidate = self.open.get(firing.sleep)
         if candidate is None:
             raise _mismatch(
@@ -252,15 +252,15 @@ class Timers:
                 "wait for it"
             )
         timer = candidate.origin.timer
-        tolerance_ms = max(EARLY_MS_MAX, timer.duration_ms * EARLY_FRACTION_MAX)
+        tolerance_ms = max(MAX_EARLY_MS, timer.duration_ms * MAX_EARLY_FRACTION)
         is_early = candidate.due_ms - firing.clock_ms > tolerance_ms
         until_ms = self._evidence(self._turn).until_ms
         is_doubtful = is_early if until_ms is None else until_ms != self.earliest_due_ms()
         if is_doubtful or (is_early and until_ms != candidate.due_ms):
-            self._unconfirmed = _Unconfirmed(None, timer)
+            self._unconfirmed = _UnconfirmedFiring(None, timer)
         return firing.sleep
 
-    def _confirms(self, unconfirmed: _Unconfirmed) -> bool:
+    def _confirms(self, unconfirmed: _UnconfirmedFiring) -> bool:
         evidence, current = self._evidence(self._turn), self._current(self._turn)
         if unconfirmed.recorded is not None:
             changes = _changes(evidence.timers, current)
@@ -283,8 +283,8 @@ class Timers:
         self._turn += 1
         self._ranks.clear()
 
-    def _current(self, turn: int) -> tuple[Timer, ...]:
-        return tuple(self._set.get(turn, ())[:RECORDED_PER_TURN_MAX])
+    def _current(self, turn: int) -> tuple[TimerSpec, ...]:
+        return tuple(self._set.get(turn, ())[:MAX_RECORDED_PER_TURN])
 
     def _evidence(self, turn: int) -> _RecordedTurn:
         return self._recorded.get(turn) or _RecordedTurn()
@@ -295,11 +295,11 @@ def _read_turns(history: Iterable[JournalEvent]) -> dict[int, _RecordedTurn]:
     turn = 0
     for event in history:
         match event:
-            case Ended() | Slept() | Received():
+            case StepEnded() | TimerFired() | EventReceived():
                 turn += 1
-            case Started() | Awaited():
+            case StepStarted() | EventAwaited():
                 turns.setdefault(turn, _RecordedTurn()).has_requests = True
-            case Resting(_, until_ms):
+            case SagaIdle(_, until_ms):
                 recorded = turns.setdefault(turn, _RecordedTurn())
                 recorded.until_ms = until_ms
                 recorded.first_until_ms = recorded.first_until_ms or until_ms
@@ -309,15 +309,15 @@ def _read_turns(history: Iterable[JournalEvent]) -> dict[int, _RecordedTurn]:
 
 
 def _changes(
-    recorded: Sequence[Timer], current: Sequence[Timer]
-) -> set[tuple[Timer, Timer]] | None:
+    recorded: Sequence[TimerSpec], current: Sequence[TimerSpec]
+) -> set[tuple[TimerSpec, TimerSpec]] | None:
     """Return the (old, new) pairs that differ in duration, or None if more than that differs."""
     if [timer.kind for timer in recorded] != [timer.kind for timer in current]:
         return None
     return {(old, new) for old, new in zip(recorded, current, strict=True) if old != new}
 
 
-def _describe(timers: Sequence[Timer]) -> str:
+def _describe(timers: Sequence[TimerSpec]) -> str:
     descriptions = [f"a {timer.kind} of {timer.duration_ms / 1000:.10g} s" for timer in timers[:3]]
     more = [f"{len(timers) - 3} more"] if len(timers) > 3 else []
     return " and ".join(descriptions + more) or "no timer"

@@ -19,27 +19,27 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.essence import Essence, Record, encode
+from syncpoint.coordinator.transaction.essence import Canonicalizer, RecordLayout, encode
 from syncpoint.coordinator.values import objects, records
-from syncpoint.coordinator.values.codec import Codec, UnsupportedClass
+from syncpoint.coordinator.values.codec import UnsupportedClass, ValueCodec
 from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
-from syncpoint.coordinator.values.hints import Member, describe, field_annotations
+from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
 from syncpoint.coordinator.values.plain import WHAT_CAN_BE_RECORDED
 from syncpoint.coordinator.values.scalars import is_scalar
 
-VALUE_BYTES_MAX = 64 * 1024
+MAX_VALUE_BYTES = 64 * 1024
 
 DIGEST_BYTES = 6
 """Calls with equal digests are distinguished by their order, so a collision is harmless."""
 
 
-class _DigestEssence(Essence):
+class _DigestCanonicalizer(Canonicalizer):
     """Keeps digests equal across processes, and equal to those of a model that was revalidated."""
 
-    def fields(self, record: Record, value: object) -> dict[str, Any]:
-        fields = super().fields(record, value)
+    def extract_fields(self, record: RecordLayout, value: object) -> dict[str, Any]:
+        fields = super().extract_fields(record, value)
         if records.is_model(type(value)):
-            annotations = field_annotations(Member(type(value)))
+            annotations = field_annotations(UnionMember(type(value)))
             for name, item in fields.items():
                 # Assignments and `model_copy` do not convert numbers.
                 if type(item) is int:
@@ -47,7 +47,7 @@ class _DigestEssence(Essence):
                     fields[name] = implied(item) if implied in (float, Decimal) else item
         return fields
 
-    def other(self, value: object) -> object:
+    def convert_scalar(self, value: object) -> object:
         if isinstance(value, Enum):
             return value
         if isinstance(value, date | time | timedelta | Decimal) and not is_scalar(type(value)):
@@ -56,15 +56,15 @@ class _DigestEssence(Essence):
             return f"{value.__module__}:{value.__qualname__}"
         cls = type(value)
         shows_address = cls.__repr__ is object.__repr__ and cls is not msgspec.Raw
-        return self.of(objects.attributes(value)) if shows_address else value
+        return self.canonicalize(objects.attributes(value)) if shows_address else value
 
 
-_essence = _DigestEssence()
+_canonicalizer = _DigestCanonicalizer()
 
 
 def digest(value: object) -> str:
     """Return a digest of a recordable value, as twelve hexadecimal digits."""
-    return blake2b(encode(_essence.of(value)), digest_size=DIGEST_BYTES).hexdigest()
+    return blake2b(encode(_canonicalizer.canonicalize(value)), digest_size=DIGEST_BYTES).hexdigest()
 
 
 class RecordedByNewerCode(TransactionError):
@@ -81,12 +81,12 @@ class RecordedByNewerCode(TransactionError):
         )
 
 
-class Value:
+class RecordedValueCodec:
     """Codec for one annotated type. `subject` names it in messages: "the result of reserve()"."""
 
     def __init__(self, kind: Any, subject: str) -> None:
         """Raise `ConfigurationError` if values of this type cannot be recorded."""
-        self._what = subject
+        self._subject = subject
         self._codec = make_codec(kind, subject)
 
     def encode(self, value: object, *, with_aliases: bool = False) -> bytes:
@@ -94,11 +94,11 @@ class Value:
         try:
             data = self._codec.encode(value, with_aliases=with_aliases).data
         except CodecError as error:
-            description = _shown(value, self._codec)
+            description = _describe_value(value, self._codec)
             raise TransactionError(
-                f"{self._what}, {description}, cannot be recorded as it is annotated: {error}"
+                f"{self._subject}, {description}, cannot be recorded as it is annotated: {error}"
             ) from error
-        return _checked(data, self._what)
+        return _check_size(data, self._subject)
 
     def decode(self, data: bytes, *, ignore_unknown: bool = False) -> Any:
         """Decode a recorded value.
@@ -107,18 +107,18 @@ class Value:
             RecordedByNewerCode: It has an unknown field, and `ignore_unknown` is not set.
             TransactionError: It no longer fits the annotation.
         """
-        return _decode(self._codec, data, self._what, ignore_unknown)
+        return _decode(self._codec, data, self._subject, ignore_unknown)
 
     def explain_newer_value(self, data: bytes) -> str:
         """Return why a recorded value needs newer code, or an empty string."""
         try:
             self._codec.reject_unknown(data)
         except UnknownToThisCode as error:
-            return str(RecordedByNewerCode(self._what, error))
+            return str(RecordedByNewerCode(self._subject, error))
         return ""
 
 
-class Parameters:
+class ArgumentsCodec:
     """Codec for a function's arguments, which are recorded together as one JSON object.
 
     `name` identifies the function in messages. The first `skip` parameters, such as `self`, are not
@@ -130,18 +130,22 @@ class Parameters:
     ) -> None:
         """Raise `ConfigurationError` naming a parameter that cannot be recorded."""
         self.name = name
-        self.all = tuple(signature.parameters.values())[skip:]
-        self._signature = signature.replace(parameters=self.all)
+        self.parameters = tuple(signature.parameters.values())[skip:]
+        self._signature = signature.replace(parameters=self.parameters)
         self._positional = [
-            parameter.name for parameter in self.all if parameter.kind is not parameter.KEYWORD_ONLY
+            parameter.name
+            for parameter in self.parameters
+            if parameter.kind is not parameter.KEYWORD_ONLY
         ]
         self._by_keyword = [
-            parameter.name for parameter in self.all if parameter.kind is parameter.KEYWORD_ONLY
+            parameter.name
+            for parameter in self.parameters
+            if parameter.kind is parameter.KEYWORD_ONLY
         ]
-        self._codecs: dict[str, Codec] = {}
+        self._codecs: dict[str, ValueCodec] = {}
         self._record = msgspec.defstruct(
             name.partition("(")[0].replace(".", "_"),
-            [self._field(parameter, hints) for parameter in self.all],
+            [self._field(parameter, hints) for parameter in self.parameters],
             kw_only=True,
         )
         self._codec = make_codec(self._record, f"the input of {name}")
@@ -172,8 +176,8 @@ class Parameters:
         try:
             data, copy = self._codec.encode(record)
         except CodecError as error:
-            raise self._refusal(record, error) from error
-        return self._checked(data, record), digest(copy)
+            raise self._encoding_error(record, error) from error
+        return self._check_total_size(data, record), digest(copy)
 
     def decode(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. Raises `TransactionError` on a mismatch."""
@@ -210,33 +214,33 @@ class Parameters:
             raise TypeError(f"{self.name} cannot be called like this: {error}") from None
         raise TypeError(f"{self.name} cannot be called like this")
 
-    def _refusal(self, record: Any, error: Exception) -> TransactionError:
+    def _encoding_error(self, record: Any, error: Exception) -> TransactionError:
         """Create an error that names the first argument that cannot be encoded."""
-        for parameter in self.all:
+        for parameter in self.parameters:
             value = getattr(record, parameter.name)
             try:
                 self._codecs[parameter.name].encode(value)
             except CodecError as argument_error:
-                description = _shown(value, self._codecs[parameter.name])
+                description = _describe_value(value, self._codecs[parameter.name])
                 return TransactionError(
                     f"argument {parameter.name!r} of {self.name}, {description}, cannot be "
                     f"recorded as it is annotated: {argument_error}"
                 )
         return TransactionError(f"the input of {self.name} cannot be recorded: {error}")
 
-    def _checked(self, data: bytes, record: Any) -> bytes:
+    def _check_total_size(self, data: bytes, record: Any) -> bytes:
         """Return `data`, or raise an error that names the largest argument if it is too large."""
-        if len(data) <= VALUE_BYTES_MAX:
+        if len(data) <= MAX_VALUE_BYTES:
             return data
         name = max(self._codecs, key=lambda n: len(self._codecs[n].encode(getattr(record, n)).data))
         subject = f"the input of {self.name}, most of it argument {name!r},"
-        return _checked(data, subject)
+        return _check_size(data, subject)
 
 
-def make_codec(kind: Any, subject: str) -> Codec:
+def make_codec(kind: Any, subject: str) -> ValueCodec:
     """Return the codec of a type; raise `ConfigurationError` if its values cannot be recorded."""
     try:
-        return Codec(kind)
+        return ValueCodec(kind)
     except UnsupportedClass as error:
         raise ConfigurationError(
             f"{subject} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
@@ -250,32 +254,32 @@ def make_codec(kind: Any, subject: str) -> Codec:
         ) from error
 
 
-def _decode(codec: Codec, data: bytes, subject: str, ignore_unknown: bool = False) -> Any:
+def _decode(codec: ValueCodec, data: bytes, subject: str, ignore_unknown: bool = False) -> Any:
     try:
         return codec.decode(data, ignore_unknown=ignore_unknown)
     except UnknownToThisCode as error:
         raise RecordedByNewerCode(subject, error) from error
     except CodecError as error:
-        raise _outgrown(subject, error) from error
+        raise _incompatible_error(subject, error) from error
 
 
-def _checked(data: bytes, subject: str) -> bytes:
-    if len(data) > VALUE_BYTES_MAX:
+def _check_size(data: bytes, subject: str) -> bytes:
+    if len(data) > MAX_VALUE_BYTES:
         raise TransactionError(
             f"{subject} has {len(data)} bytes, and a saga records at most "
-            f"{VALUE_BYTES_MAX}: pass an "
+            f"{MAX_VALUE_BYTES}: pass an "
             "id and read the rest by it"
         )
     return data
 
 
-def _shown(value: object, codec: Codec) -> str:
+def _describe_value(value: object, codec: ValueCodec) -> str:
     if any(map(records.is_secret, codec.classes)):  # a dict for a model has them in clear text
         return f"a {type(value).__name__}"
     return f"a {type(value).__name__} ({value!r:.80})"
 
 
-def _outgrown(subject: str, error: Exception) -> TransactionError:
+def _incompatible_error(subject: str, error: Exception) -> TransactionError:
     return TransactionError(
         f"{subject} was recorded by an older program and does not fit its annotation any more: "
         f"{error}. Give new fields a default, and keep old ones until older sagas have ended"

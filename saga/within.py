@@ -17,10 +17,10 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.values.plain import write_model
 from syncpoint.saga.event_values import EventType
-from syncpoint.saga.options import SAGA_SECONDS_MAX, check_event_name, is_duration
-from syncpoint.saga.replay import Run
+from syncpoint.saga.options import MAX_SAGA_SECONDS, check_event_name, is_duration
+from syncpoint.saga.replay import FunctionRunner
 
-PROGRESS_BYTES_MAX = 4096
+MAX_PROGRESS_BYTES = 4096
 
 
 def now() -> datetime:
@@ -32,7 +32,7 @@ def now() -> datetime:
     Raises:
         TransactionError: The caller is not a saga function.
     """
-    return datetime.fromtimestamp(_run("now").clock_ms / 1000, UTC)
+    return datetime.fromtimestamp(_current_runner("now").clock_ms / 1000, UTC)
 
 
 def random() -> float:
@@ -44,7 +44,7 @@ def random() -> float:
     Raises:
         TransactionError: The caller is not a saga function.
     """
-    return _run("random").random.random()
+    return _current_runner("random").random.random()
 
 
 def uuid() -> UUID:
@@ -56,7 +56,7 @@ def uuid() -> UUID:
     Raises:
         TransactionError: The caller is not a saga function.
     """
-    return UUID(int=_run("uuid").random.getrandbits(128), version=4)
+    return UUID(int=_current_runner("uuid").random.getrandbits(128), version=4)
 
 
 def sleep(seconds: float) -> None:
@@ -68,7 +68,7 @@ def sleep(seconds: float) -> None:
     Raises:
         TransactionError: The caller is not a synchronous saga function.
     """
-    runner = _run("sleep")
+    runner = _current_runner("sleep")
     if runner.thread is None:
         raise TransactionError("this saga function is a coroutine function: await asyncio.sleep()")
     runner.thread.wait(asyncio.sleep(seconds))
@@ -76,14 +76,14 @@ def sleep(seconds: float) -> None:
 
 def event(name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
     """Wait for an external event; see `Sagas.event`."""
-    runner = _run("event")
-    waiting = runner.handed_out.verb(f"event {name}", _event(runner, name, kind, timeout))
+    runner = _current_runner("event")
+    waiting = runner.issued_calls.track_as(f"event {name}", _event(runner, name, kind, timeout))
     return waiting if runner.thread is None else runner.thread.wait(waiting)
 
 
-async def _event(runner: Run, name: str, kind: Any, timeout: float | None) -> Any:
+async def _event(runner: FunctionRunner, name: str, kind: Any, timeout: float | None) -> Any:
     check_event_name(name)
-    if timeout is not None and not is_duration(timeout, SAGA_SECONDS_MAX):
+    if timeout is not None and not is_duration(timeout, MAX_SAGA_SECONDS):
         raise ConfigurationError(f"event {name}: timeout is {timeout!r}: give seconds above 0")
     expected = EventType(kind, name)
     try:
@@ -93,9 +93,9 @@ async def _event(runner: Run, name: str, kind: Any, timeout: float | None) -> An
         raise TimeoutError(f"event {name} did not come within {timeout:.10g} s") from error
 
 
-def is_in_a_coroutine() -> bool:
+def is_async_saga() -> bool:
     """Return whether the running saga function is a coroutine function."""
-    return _run("event").thread is None
+    return _current_runner("event").thread is None
 
 
 def progress(value: object) -> None:
@@ -109,17 +109,17 @@ def progress(value: object) -> None:
         TransactionError: The value is too large or not serializable, or the caller is not a saga
             function.
     """
-    runner = _run("progress")
+    runner = _current_runner("progress")
     try:
         data = msgspec.json.encode(value, enc_hook=write_model)
     except (TypeError, ValueError, RecursionError) as error:
         raise TransactionError(f"sagas.progress(): {error}") from error
-    if len(data) > PROGRESS_BYTES_MAX:
+    if len(data) > MAX_PROGRESS_BYTES:
         raise TransactionError(
-            f"sagas.progress() got {len(data)} bytes, and takes {PROGRESS_BYTES_MAX}: give a few "
+            f"sagas.progress() got {len(data)} bytes, and takes {MAX_PROGRESS_BYTES}: give a few "
             "words, or a small value"
         )
-    runner.tell(data)
+    runner.report_progress(data)
 
 
 async def version(name: str, newest: int = 1) -> int:
@@ -138,7 +138,7 @@ async def version(name: str, newest: int = 1) -> int:
         ConfigurationError: An argument is invalid.
         TransactionError: The caller is not a saga function.
     """
-    runner = _run("version")
+    runner = _current_runner("version")
     if not isinstance(name, str) or type(newest) is not int or newest < 1:
         raise ConfigurationError(
             f"sagas.version({name!r}, {newest!r}): give a name, and a whole number from 1 on"
@@ -146,9 +146,9 @@ async def version(name: str, newest: int = 1) -> int:
     return await runner.version(name, newest)
 
 
-def _run(method: str) -> Run:
+def _current_runner(method: str) -> FunctionRunner:
     runner = asyncio_compat.running_loop()
-    if not isinstance(runner, Run):
+    if not isinstance(runner, FunctionRunner):
         raise TransactionError(
             f"sagas.{method}() is only available in a saga function, and none is running here: "
             "steps and other code use the standard library"

@@ -11,82 +11,87 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any
 
-from syncpoint.coordinator.barrier import Barrier, Effect
-from syncpoint.coordinator.engine.engine import go_on
+from syncpoint.coordinator.barrier import Barrier, BarrierEffect
+from syncpoint.coordinator.engine.engine import exempt_from_drain
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.transaction import unawaited
-from syncpoint.coordinator.transaction.context import running
-from syncpoint.saga.attempt_time import AttemptTime
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.saga.attempt_time import AttemptTimeout
 from syncpoint.saga.format_marker import MarkerWriter
-from syncpoint.saga.model import Operation, StepId
-from syncpoint.saga.threads import Worker
-from syncpoint.saga.values import Value
+from syncpoint.saga.model import OperationKind, StepId
+from syncpoint.saga.threads import StepThread
+from syncpoint.saga.values import RecordedValueCodec
 
-NOTHING = b"null"
+NULL_RESULT = b"null"
 """The encoded form of a None result."""
 
-_working: ContextVar[Working | None] = ContextVar("syncpoint_step", default=None)
+_step_context: ContextVar[StepContext | None] = ContextVar("syncpoint_step", default=None)
 
 
 class NeverAwaited(TransactionError):
     """A step or compensation called a coroutine function without `await`, so it never ran."""
 
 
-class Working:
+class StepContext:
     """The context of one attempt of a step or of its compensation.
 
     `name` is used in messages. `result` is the codec of the step's result; None for a compensation.
     """
 
     def __init__(
-        self, run: RunId, step: StepId, operation: Operation, name: str, result: Value | None
+        self,
+        run: RunId,
+        step: StepId,
+        operation: OperationKind,
+        name: str,
+        result: RecordedValueCodec | None,
     ) -> None:
         self.run = run
         self.step = step
         self.operation = operation
         self.name = name
         self.result = result
-        self.kept: bytes | None = None
+        self.barrier_result: bytes | None = None
         """The result stored in the barrier row, once the block has committed."""
-        self.enter: Callable[[Any], Barrier] | None = None
+        self.open_barrier: Callable[[Any], Barrier] | None = None
         """Opens the barrier on a connection; None for a step without one."""
-        self.time = AttemptTime(None)
+        self.timeout = AttemptTimeout(None)
         self.coordinator: Any = None
         """The coordinator whose participants the step uses."""
-        self.worker: Worker | None = None
+        self.worker: StepThread | None = None
         """The thread of a synchronous function."""
         self.marker: MarkerWriter | None = None
         self.has_returned = False
-        self.has_entered = False
-        self.forgotten = ""
+        self.has_entered_barrier = False
+        self.missing_await = ""
         """Describes the first call without `await`, with its location."""
 
-    def begin(self) -> None:
+    def activate(self) -> None:
         """Make this the context of the calling task and of the tasks that it creates."""
-        _working.set(self)
-        go_on()  # exempt from draining, which would fail the step needlessly
+        _step_context.set(self)
+        exempt_from_drain()  # exempt from draining, which would fail the step needlessly
 
-    def refuse_unfinished(self, returned: object = None) -> None:
+    def check_awaited(self, returned: object = None) -> None:
         """Raise `NeverAwaited` if a call was not awaited or `returned` is a coroutine."""
         if inspect.iscoroutine(returned):
             returned.close()
-            self.forgotten = f"{self.name} returned {returned.__qualname__}() without `await`"
-        if self.forgotten:
-            raise NeverAwaited(self.forgotten)
+            self.missing_await = f"{self.name} returned {returned.__qualname__}() without `await`"
+        if self.missing_await:
+            raise NeverAwaited(self.missing_await)
 
-    def key(self, operation: Operation) -> str:
+    def key(self, operation: OperationKind) -> str:
         return f"{self.run}/{self.step}/{operation}"
 
 
-def _tell_working(description: str) -> None:
-    context = _working.get()
+def _note_missing_await(description: str) -> None:
+    context = _step_context.get()
     if context is not None:
-        context.forgotten = context.forgotten or description
+        context.missing_await = context.missing_await or description
 
 
-unawaited.tell(_tell_working)
+unawaited.add_listener(_note_missing_await)
 
 
 def idempotency_key() -> str:
@@ -100,7 +105,7 @@ def idempotency_key() -> str:
     Raises:
         TransactionError: No step or compensation is running.
     """
-    context = _current("idempotency_key")
+    context = _require_step("idempotency_key")
     return context.key(context.operation)
 
 
@@ -115,30 +120,30 @@ def step_key() -> str:
     Raises:
         TransactionError: No step or compensation is running.
     """
-    return _current("step_key").key(Operation.STEP)
+    return _require_step("step_key").key(OperationKind.STEP)
 
 
-def current_step() -> Working | None:
+def current_step() -> StepContext | None:
     """Return the step or compensation that the calling task or thread runs, if any."""
-    return _working.get()
+    return _step_context.get()
 
 
-def coordinator_here() -> Any:
+def current_coordinator() -> Any:
     """Return the running step's coordinator. Raises `TransactionError` outside a step."""
-    return _current("lock").coordinator
+    return _require_step("lock").coordinator
 
 
-def run_here() -> RunId:
+def current_run() -> RunId:
     """Return the run of the running step's saga. Raises `TransactionError` outside a step."""
-    return _current("lock").run
+    return _require_step("lock").run
 
 
-def refuse_unnamed(saga: str) -> None:
+def reject_unnamed_saga_in_step(saga: str) -> None:
     """Raise `ConfigurationError` if called in a step, for a saga that has no id and no transaction.
 
     A retry of the step would start a second saga.
     """
-    context = _working.get()
+    context = _step_context.get()
     if context is not None:
         raise ConfigurationError(
             f"{saga}() was started in {context.name}, which may run again and would start another "
@@ -146,7 +151,7 @@ def refuse_unnamed(saga: str) -> None:
         )
 
 
-def refuse_to_send(event: str, key: str | None) -> None:
+def check_can_send(event: str, key: str | None) -> None:
     """Raise `ConfigurationError` where an event could be sent twice, or despite an abort."""
     function = getattr(asyncio_compat.running_loop(), "saga_function", None)
     if function is not None:
@@ -154,12 +159,12 @@ def refuse_to_send(event: str, key: str | None) -> None:
             f"{function} sends event {event} itself, and would send it again after a crash: "
             "send it in a step"
         )
-    if running() is not None:
+    if active_transaction() is not None:
         raise ConfigurationError(
             f"event {event} was sent inside a transaction, and would come even if that aborts: "
             "send it when the transaction has committed"
         )
-    context = _working.get()
+    context = _step_context.get()
     if context is not None and key is None:
         raise ConfigurationError(
             f"event {event} was sent in {context.name}, which may run again and would send it "
@@ -167,7 +172,7 @@ def refuse_to_send(event: str, key: str | None) -> None:
         )
 
 
-def barrier(connection: Any) -> Row:
+def barrier(connection: Any) -> BarrierBlock:
     """Open the barrier of a step with `barrier=`: `async with sagas.barrier(conn) as row:`.
 
     Use it once, at the start of the function; a synchronous function uses `with`. The block is one
@@ -185,21 +190,21 @@ def barrier(connection: Any) -> Row:
         TransactionError: No step or compensation is running.
         ConfigurationError: The step has no barrier, or has already opened it.
     """
-    context = _current("barrier")
-    if context.enter is None:
+    context = _require_step("barrier")
+    if context.open_barrier is None:
         raise ConfigurationError(
             f"{context.name} has no barrier: name the database with @sagas.step(barrier=...)"
         )
-    if context.has_entered:
+    if context.has_entered_barrier:
         raise ConfigurationError(
             f"{context.name} opens its barrier twice, and a step has one: do its work in one block"
         )
-    context.has_entered = True
-    return Row(context, context.enter(connection))
+    context.has_entered_barrier = True
+    return BarrierBlock(context, context.open_barrier(connection))
 
 
-def _current(method: str) -> Working:
-    context = _working.get()
+def _require_step(method: str) -> StepContext:
+    context = _step_context.get()
     if context is None:
         raise TransactionError(
             f"sagas.{method}() belongs to a step, and none runs here: call it in a function with "
@@ -208,14 +213,14 @@ def _current(method: str) -> Working:
     return context
 
 
-class Row:
+class BarrierBlock:
     """The context manager that `sagas.barrier` returns."""
 
-    def __init__(self, context: Working, block: Barrier) -> None:
-        self._working = context
+    def __init__(self, context: StepContext, block: Barrier) -> None:
+        self._context = context
         self._block = block
-        self._effect: Effect | None = None
-        self._kept: bytes | None = None
+        self._effect: BarrierEffect | None = None
+        self._result: bytes | None = None
 
     def result(self, value: Any) -> None:
         """Store the step's result atomically with its work. The last call wins.
@@ -230,12 +235,12 @@ class Row:
         """
         if self._effect is None:
             raise TransactionError("row.result() belongs inside the block of the barrier")
-        if self._working.result is None:
-            raise ConfigurationError(f"{self._working.name} is a compensation: it has no result")
-        self._kept = self._working.result.encode(value)
-        self._effect.result(self._working.coordinator.payloads.encode(self._kept))
+        if self._context.result is None:
+            raise ConfigurationError(f"{self._context.name} is a compensation: it has no result")
+        self._result = self._context.result.encode(value)
+        self._effect.result(self._context.coordinator.payloads.encode(self._result))
 
-    async def __aenter__(self) -> Row:
+    async def __aenter__(self) -> BarrierBlock:
         self._effect = await self._block.__aenter__()
         return self
 
@@ -245,16 +250,16 @@ class Row:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        exit_error = self._incomplete() if error is None else error
-        if exit_error is None and self._working.marker is not None:
+        exit_error = self._check_complete() if error is None else error
+        if exit_error is None and self._context.marker is not None:
             try:
-                await self._working.marker.protect(self._kept)
+                await self._context.marker.protect(self._result)
             except BaseException as failure:  # rolls the block back, and is raised below
                 exit_error = failure
         await self._block.__aexit__(type(exit_error) if exit_error else None, exit_error, traceback)
-        self._leave(error, exit_error)
+        self._finish(error, exit_error)
 
-    def __enter__(self) -> Row:
+    def __enter__(self) -> BarrierBlock:
         self._effect = self._block.__enter__()
         return self
 
@@ -264,34 +269,34 @@ class Row:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        exit_error = self._incomplete() if error is None else error
-        if exit_error is None and self._working.marker is not None:
+        exit_error = self._check_complete() if error is None else error
+        if exit_error is None and self._context.marker is not None:
             try:
-                self._working.marker.protect_blocking(self._kept)
+                self._context.marker.protect_blocking(self._result)
             except BaseException as failure:  # rolls the block back, and is raised below
                 exit_error = failure
         self._block.__exit__(type(exit_error) if exit_error else None, exit_error, traceback)
-        self._leave(error, exit_error)
+        self._finish(error, exit_error)
 
-    def _incomplete(self) -> TransactionError | None:
+    def _check_complete(self) -> TransactionError | None:
         """Return the error that must prevent the commit, or None. A retry could not repair it."""
         try:
-            self._working.refuse_unfinished()
+            self._context.check_awaited()
         except NeverAwaited as error:
             return error
-        if self._kept is not None or self._working.result is None:
+        if self._result is not None or self._context.result is None:
             return None
         try:
             self.result(None)
         except TransactionError:
             return ConfigurationError(
-                f"{self._working.name} stored no result in its barrier, where a retry would look "
+                f"{self._context.name} stored no result in its barrier, where a retry would look "
                 "for it: call row.result(value) with its return value"
             )
         return None
 
-    def _leave(self, error: BaseException | None, exit_error: BaseException | None) -> None:
+    def _finish(self, error: BaseException | None, exit_error: BaseException | None) -> None:
         if exit_error is None:
-            self._working.kept = self._kept or NOTHING
+            self._context.barrier_result = self._result or NULL_RESULT
         elif error is None:
             raise exit_error

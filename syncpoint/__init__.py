@@ -14,9 +14,11 @@ from syncpoint.coordinator import (
     Coordinator,
     GlobalTransaction,
     HeuristicOutcome,
+    IdempotencyKeyConflict,
     Lock,
     LockLost,
     LockNotTaken,
+    LockTimeout,
     LogUnavailable,
     NoSuchSaga,
     Outcome,
@@ -33,7 +35,7 @@ from syncpoint.coordinator import (
     TransactionError,
     TransactionId,
 )
-from syncpoint.saga import Sagas, State, Unknown
+from syncpoint.saga import Sagas, SagaState, State, Unknown
 
 __all__ = [
     "AlreadyDecided",
@@ -43,9 +45,11 @@ __all__ = [
     "Coordinator",
     "GlobalTransaction",
     "HeuristicOutcome",
+    "IdempotencyKeyConflict",
     "Lock",
     "LockLost",
     "LockNotTaken",
+    "LockTimeout",
     "LogUnavailable",
     "NoSuchSaga",
     "Outcome",
@@ -55,6 +59,7 @@ __all__ = [
     "ProtocolError",
     "SagaCompensated",
     "SagaEnded",
+    "SagaState",
     "Sagas",
     "Settings",
     "State",

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import needed
+from syncpoint.coordinator.extras import requires_extra
 
-with needed("http"):
+with requires_extra("http"):
     from syncpoint.participants.lra.asgi import LRAMiddleware
     from syncpoint.participants.lra.barrier import TABLE, barrier
-    from syncpoint.participants.lra.callbacks import NeverPossible
+    from syncpoint.participants.lra.callbacks import NeverPossible, PermanentFailure
     from syncpoint.participants.lra.context import (
         Action,
         ActionRefused,
@@ -27,6 +27,7 @@ __all__ = [
     "LRAMiddleware",
     "NeverPossible",
     "Participant",
+    "PermanentFailure",
     "Transport",
     "WSGILRAMiddleware",
     "barrier",

@@ -72,7 +72,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(autouse=True, scope="module")
 def new_memory() -> Iterator[None]:
     """Logs in memory have names: a module that runs a second time, on uvloop, finds none."""
-    log._named.clear()
+    log._named_memory_logs.clear()
     yield
     _settle()  # what a module has left open is told in it, and not in a later one
 

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from syncpoint.coordinator.log.base import LogIdentity
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.shared.copying import fill
-from syncpoint.coordinator.log.sqlite.filling import LAYOUT, filling
+from syncpoint.coordinator.log.shared.copying import import_log
+from syncpoint.coordinator.log.sqlite.filling import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.log_speed import BigZooKeeper
@@ -43,10 +43,10 @@ def start_store(kind: str, stack: ExitStack) -> str:
 
 async def fill_file(path: Path, history: History, size: int) -> str:
     """Create a log file with `size` items and those that are due, and return its URL."""
-    puts = history.puts(range(size + ROUNDS * DUE), LAYOUT, complete=True)
+    puts = history.puts(range(size + ROUNDS * DUE), KEYSPACE, complete=True)
     start = LogIdentity(LogId("0" * 16), history.now_ms), pack_transaction(id_floor(history.now_ms))
-    with filling(path) as file:
-        await fill(file, start, ((put.key, put.value) for put in puts), lambda _: None)
+    with open_importer(path) as file:
+        await import_log(file, start, ((put.key, put.value) for put in puts), lambda _: None)
     return f"sqlite:///{path}"
 
 

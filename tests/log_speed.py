@@ -16,7 +16,7 @@ from functools import partial
 
 from syncpoint.coordinator.commands.bench import run
 from syncpoint.coordinator.commands.bench.cases import LOG, POSTGRESQL
-from syncpoint.coordinator.commands.bench.steps import NewLog
+from syncpoint.coordinator.commands.bench.steps import LogFactory
 from tests.support.clusters import CLUSTERS, MEMBERS
 from tests.support.etcd import new_prefix
 from tests.support.paxos import EmbeddedDatabases
@@ -29,7 +29,7 @@ class BigZooKeeper(EmbeddedZooKeeper):
     flags = ("-Xmx1g",)  # the usual one; a node takes 600 bytes of it
 
 
-def started(name: str, stack: ExitStack) -> NewLog:
+def started(name: str, stack: ExitStack) -> LogFactory:
     kinds = {
         **CLUSTERS,
         "paxos": partial(EmbeddedDatabases, settings={"fsync": "on"}),

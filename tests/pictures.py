@@ -21,7 +21,7 @@ from pathlib import Path
 from playwright.sync_api import Page, sync_playwright
 
 from syncpoint import Sagas
-from syncpoint.coordinator.commands.demo.stage import ACCOUNTS, set_stage
+from syncpoint.coordinator.commands.demo.stage import ACCOUNTS, start_environment
 from syncpoint.coordinator.commands.demo.transfer import open_service
 from syncpoint.coordinator.server.principal import Role
 from tests.support.browser import MILLISECONDS_MAX, chromium, log_in, page_of
@@ -106,7 +106,7 @@ def drain_one(page: Page) -> None:
     """As an operator does it, so that the audit log has it too."""
     page.goto("/members")
     page.locator("tr", has_text="serving").locator("a.id").first.click()
-    page.get_by_label("Why").fill("new disks for its host")
+    page.get_by_label("Why").import_keys("new disks for its host")
     page.get_by_role("button", name="Drain").click()
     page.locator("button.main").click()
     page.get_by_text("Done", exact=True).wait_for()
@@ -140,7 +140,7 @@ def main() -> None:
         asyncio.run(work(asked.work))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
-        stage = stack.enter_context(set_stage(with_topic=False))
+        stage = stack.enter_context(start_environment(with_topic=False))
         config = stage.write_config(folder)
         running = stack.enter_context(daemon(folder))
         running.wait_until_ready()

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.runtime.files import cache_folder
+from syncpoint.coordinator.runtime.files import cache_directory
 from tests.dependencies import CONSTRAINTS
 
 VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
@@ -37,10 +37,10 @@ def _passes(version: str, arguments: Sequence[str]) -> bool:
 
 def _environment(version: str) -> Path:
     """With what the tests need of today."""
-    cache = cache_folder()
+    cache = cache_directory()
     folder = cache / f"environment-{version}"
     if not (folder / "bin" / "python").exists():
-        interpreter = conda.installed("python", version, cache) / "bin" / "python"
+        interpreter = conda.ensure_installed("python", version, cache) / "bin" / "python"
         subprocess.run([interpreter, "-m", "venv", folder], check=True)
     install = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "-e", f"{ROOT}[dev]"]
     subprocess.run([*install, "--disable-pip-version-check", "-c", CONSTRAINTS], check=True)

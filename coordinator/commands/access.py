@@ -11,16 +11,16 @@ import msgspec
 import typer
 
 from syncpoint.coordinator.commands.options import Application, ConfigFile, Json
-from syncpoint.coordinator.commands.words import person
+from syncpoint.coordinator.commands.words import operator_name
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.server.principal import Principal, Role
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.server.access.folder import AccessFolder
-    from syncpoint.coordinator.server.access.tokens import Token
+    from syncpoint.coordinator.server.access.folder import StateDirectory
+    from syncpoint.coordinator.server.access.tokens import AccessToken
 
 EXIT_DAMAGED = 4
-TARGETS_SHOWN = 10
+MAX_DISPLAYED_TARGETS = 10
 
 token_app = typer.Typer(
     name="token",
@@ -59,14 +59,15 @@ def create(
     """
     from syncpoint.coordinator.commands.output import print_json
 
-    directory = _folder(config, application)
-    token, text = directory.create_token(at_terminal(), name, role, days)
+    directory = _load_state_directory(config, application)
+    token, text = directory.create_token(terminal_principal(), name, role, days)
     if json:
-        print_json({"token": text, **_as_plain(token)})
+        print_json({"token": text, **_token_to_json(token)})
         return 0
     print(text)
-    _tell(
-        f"{name} has the role {role} until {_time(token.expires_ms)}; the token is not shown again"
+    _print_note(
+        f"{name} has the role {role} until {_format_time(token.expires_ms)}; the token is "
+        "not shown again"
     )
     return 0
 
@@ -76,18 +77,20 @@ def list_tokens(
     config: ConfigFile = None, application: Application = None, json: Json = False
 ) -> int:
     """Show the valid and expired tokens, without their secrets."""
-    from syncpoint.coordinator.commands.output import print_json, results
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
 
-    tokens = _folder(config, application).tokens.all()
+    tokens = _load_state_directory(config, application).tokens.all()
     if json:
-        print_json([_as_plain(token) for token in tokens])
+        print_json([_token_to_json(token) for token in tokens])
         return 0
     for token in tokens:
-        expiry = "expired" if token.expired else f"until {_time(token.expires_ms)}"
+        expiry = "expired" if token.expired else f"until {_format_time(token.expires_ms)}"
         line = f"{token.id}  {token.role:8}  {expiry:22}  {token.name}"
-        results().print(line, soft_wrap=True)
+        stdout_console().print(line, soft_wrap=True)
     if not tokens:
-        _tell("there are no tokens: `syncpoint token create NAME --role operator` creates one")
+        _print_note(
+            "there are no tokens: `syncpoint token create NAME --role operator` creates one"
+        )
     return 0
 
 
@@ -101,13 +104,13 @@ def revoke(
     application: Application = None,
 ) -> int:
     """Revoke tokens. They are rejected from now on, and their sessions end."""
-    from syncpoint.coordinator.commands.output import results
+    from syncpoint.coordinator.commands.output import stdout_console
 
-    revoked = _folder(config, application).revoke_token(at_terminal(), name)
+    revoked = _load_state_directory(config, application).revoke_token(terminal_principal(), name)
     if not revoked:
         raise ConfigurationError(f"there is no token {name!r}: `syncpoint token list` shows them")
     for token in revoked:
-        results().print(f"revoked {token.id} of {token.name}", soft_wrap=True)
+        stdout_console().print(f"revoked {token.id} of {token.name}", soft_wrap=True)
     return 0
 
 
@@ -132,15 +135,15 @@ def verify(
 
     Exits 0 when the hash chain is intact, 4 when it is not.
     """
-    from syncpoint.coordinator.commands.output import print_json, results
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
 
-    verification = _folder(config, application).audit.verify(last or "")
+    verification = _load_state_directory(config, application).audit.verify(last or "")
     code = EXIT_DAMAGED if verification.problems else 0
     if json:
         print_json({**msgspec.to_builtins(verification), "exit_code": code})
         return code
     for problem in verification.problems:
-        results().print(problem, soft_wrap=True)
+        stdout_console().print(problem, soft_wrap=True)
     if not verification.problems:
         print(f"{verification.lines} lines, none of them changed; the last is {verification.last}")
     return code
@@ -154,51 +157,53 @@ def list_audit(
     json: Json = False,
 ) -> int:
     """Show the newest lines of the audit log, the newest first."""
-    from syncpoint.coordinator.commands.output import print_json, results
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
 
-    page = _folder(config, application).audit.read(limit=limit)
+    page = _load_state_directory(config, application).audit.read(limit=limit)
     if json:
         print_json([msgspec.to_builtins(entry) for entry in page.entries])
         return 0
     for entry in page.entries:
-        action = " ".join(filter(None, (entry.action, entry.target, _named(entry.targets))))
+        action = " ".join(
+            filter(None, (entry.action, entry.target, _format_targets(entry.targets)))
+        )
         detail = f" → {entry.outcome} (line {entry.of})" if entry.outcome else f": {entry.reason}"
-        line = f"{entry.number}  {_time(entry.at_ms)}  {entry.by}  {action}{detail}"
-        results().print(line.removesuffix(": "), soft_wrap=True)
+        line = f"{entry.number}  {_format_time(entry.at_ms)}  {entry.by}  {action}{detail}"
+        stdout_console().print(line.removesuffix(": "), soft_wrap=True)
     return 0
 
 
-def _named(targets: Sequence[str]) -> str:
+def _format_targets(targets: Sequence[str]) -> str:
     """Format the first few targets of an audit entry, and count the rest."""
-    displayed = list(targets[:TARGETS_SHOWN])
+    displayed = list(targets[:MAX_DISPLAYED_TARGETS])
     if more := len(targets) - len(displayed):
         displayed.append(f"{more} more: see --json")
     return f"({', '.join(displayed)})" if displayed else ""
 
 
-def at_terminal() -> Principal:
+def terminal_principal() -> Principal:
     """Return the local user as an admin, since that user can write the daemon's files anyway."""
-    return Principal(person(), Role.ADMIN, "terminal")
+    return Principal(operator_name(), Role.ADMIN, "terminal")
 
 
-def _as_plain(token: Token) -> dict[str, object]:
+def _token_to_json(token: AccessToken) -> dict[str, object]:
     """Return the token's fields for `--json`, without its secret."""
     fields = ("id", "name", "role", "created_ms", "expires_ms", "expired")
     return {name: getattr(token, name) for name in fields}
 
 
-def _folder(config: ConfigFile, application: Application) -> AccessFolder:
+def _load_state_directory(config: ConfigFile, application: Application) -> StateDirectory:
     from syncpoint.coordinator.commands.target import load_for_serving
-    from syncpoint.coordinator.server.access.folder import AccessFolder
+    from syncpoint.coordinator.server.access.folder import StateDirectory
 
-    return AccessFolder(Path(load_for_serving(config, application)[1].folder))
-
-
-def _tell(text: str) -> None:
-    from syncpoint.coordinator.commands.output import messages
-
-    messages().print(text, soft_wrap=True)
+    return StateDirectory(Path(load_for_serving(config, application)[1].folder))
 
 
-def _time(at_ms: int) -> str:
+def _print_note(text: str) -> None:
+    from syncpoint.coordinator.commands.output import stderr_console
+
+    stderr_console().print(text, soft_wrap=True)
+
+
+def _format_time(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000):%Y-%m-%d %H:%M:%S}"

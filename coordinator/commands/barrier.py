@@ -44,10 +44,12 @@ def create(
 
     One table serves every saga.
     """
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.participants.postgres import barrier_table
 
-    participant = database_of(load(config, application), name, "has no barriers")
+    participant = get_postgres_participant(
+        load_coordinator(config, application), name, "has no barriers"
+    )
 
     async def run(database: PostgreSQL) -> bool:
         return await database.barriers.create()
@@ -63,18 +65,18 @@ def create_table(
     only_print: bool,
 ) -> int:
     """Create the table that the module `table` defines, or print its SQL; return the exit code."""
-    from syncpoint.coordinator.commands.output import results
+    from syncpoint.coordinator.commands.output import stdout_console
 
     if only_print:
         print(f"{table.CREATE};\n{table.GRANT} the_role_of_your_services;")
         return EXIT_DONE
-    created = asyncio.run(opened_alone(participant, operation))
+    created = asyncio.run(run_with_participant(participant, operation))
     result = "Created" if created else "Already exists:"
-    results().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
+    stdout_console().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
     return EXIT_DONE
 
 
-def database_of(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
+def get_postgres_participant(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
     """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
     from syncpoint.participants.postgres import PostgreSQL
 
@@ -90,7 +92,7 @@ def database_of(coordinator: Coordinator, name: str, limitation: str) -> Postgre
     return participant
 
 
-async def opened_alone(
+async def run_with_participant(
     participant: PostgreSQL, operation: Callable[[PostgreSQL], Awaitable[bool]]
 ) -> bool:
     """Open only this participant and run `operation`, even if the log or others are down."""

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from syncpoint.coordinator.commands.options import Json, packages_of
+from syncpoint.coordinator.commands.options import Json, requires_extra
 
 
 def bench(
@@ -61,7 +61,7 @@ def bench(
     A full run takes half an hour. Ctrl-C stops it and prints the results so far.
     `docs/performance.md` explains each figure.
     """
-    with packages_of("demo"):
+    with requires_extra("demo"):
         from syncpoint.coordinator.commands.bench import cases, run
 
     return run.run(

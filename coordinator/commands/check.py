@@ -11,33 +11,33 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.config import Serve
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.operating.checking import Checked, Report, check
+from syncpoint.coordinator.operating.checking import CheckReport, CheckResult, run_checks
 from syncpoint.coordinator.participant import Checkable, Level
-from syncpoint.coordinator.server.access.surroundings import look_around
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.server.access.surroundings import check_serve_config
+from syncpoint.coordinator.texts import escape_text
 
-EXIT_GOOD = 0
+EXIT_HEALTHY = 0
 EXIT_MUST_CHANGE = 2
 
-_MARKS = {
+_LEVEL_SYMBOLS = {
     Level.OK: Text("✓", "green"),
     Level.NOTE: Text("!", "yellow"),
     Level.MUST_CHANGE: Text("✗", "bold red"),
 }
 
 
-def run(coordinator: Coordinator, place: Serve, *, as_json: bool) -> int:
+def run(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: bool) -> int:
     """Run the checks, print the report and return the exit code."""
-    report = asyncio.run(check(coordinator))
-    if findings := list(look_around(place)):
-        report = msgspec.structs.replace(report, daemon=Checked("daemon", findings))
+    report = asyncio.run(run_checks(coordinator))
+    if findings := list(check_serve_config(serve_config)):
+        report = msgspec.structs.replace(report, daemon=CheckResult("daemon", findings))
     if as_json:
-        print_json(_as_plain(report, coordinator.cluster))
+        print_json(_to_json(report, coordinator.cluster))
     else:
-        _show(report, results())
+        _print_report(report, stdout_console())
     return _exit_code(report)
 
 
@@ -52,14 +52,14 @@ def show_role_sql(coordinator: Coordinator, *, as_json: bool) -> int:
         print_json(scripts)
     else:
         print("\n".join(scripts.values()), end="")
-    return EXIT_GOOD
+    return EXIT_HEALTHY
 
 
-def _exit_code(report: Report) -> int:
-    return EXIT_MUST_CHANGE if report.count(Level.MUST_CHANGE) else EXIT_GOOD
+def _exit_code(report: CheckReport) -> int:
+    return EXIT_MUST_CHANGE if report.count(Level.MUST_CHANGE) else EXIT_HEALTHY
 
 
-def _show(report: Report, console: Console) -> None:
+def _print_report(report: CheckReport, console: Console) -> None:
     for checked in report.all:
         table = Table(
             title=checked.name, title_justify="left", title_style="bold",
@@ -71,14 +71,14 @@ def _show(report: Report, console: Console) -> None:
         for finding in checked.findings:
             cell = Group(finding.message)
             if finding.fix:
-                fix = Text.assemble(("Fix:", "bold"), f" {visible(finding.fix)}")
+                fix = Text.assemble(("Fix:", "bold"), f" {escape_text(finding.fix)}")
                 cell = Group(finding.message, fix)
-            table.add_row(_MARKS[finding.level], finding.subject, cell)
+            table.add_row(_LEVEL_SYMBOLS[finding.level], finding.subject, cell)
         console.print(table)
-    console.print(_summary(report), soft_wrap=True)
+    console.print(_format_summary(report), soft_wrap=True)
 
 
-def _summary(report: Report) -> str:
+def _format_summary(report: CheckReport) -> str:
     problems, notes = report.count(Level.MUST_CHANGE), report.count(Level.NOTE)
     notes_text = f"{notes} note{'' if notes == 1 else 's'}"
     if problems:
@@ -86,7 +86,7 @@ def _summary(report: Report) -> str:
     return f"Healthy: nothing must change, {notes_text}."
 
 
-def _as_plain(report: Report, cluster: str) -> dict[str, Any]:
+def _to_json(report: CheckReport, cluster: str) -> dict[str, Any]:
     document: dict[str, Any] = {
         "cluster": cluster,
         "must_change": report.count(Level.MUST_CHANGE),

@@ -14,29 +14,38 @@ from contextlib import suppress
 
 import msgspec
 
-from syncpoint.coordinator.commands.output import messages, print_json, progress_bar, results
-from syncpoint.coordinator.commands.telling import said_once, tell
+from syncpoint.coordinator.commands.output import (
+    print_json,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
+from syncpoint.coordinator.commands.telling import deduplicate_warnings, notify
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.operating.log_contents import LogContents, read_log_contents
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.operating.picture import Picture, State, View
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.operating.picture import (
+    ClusterSnapshot,
+    TransactionView,
+    TransactionViewState,
+)
 
 EXIT_DRAINED = 0
-EXIT_LEFT = 3
+EXIT_PENDING = 3
 
-PAUSE_SECONDS = 0.2
-REOPEN_SECONDS = 1.0
-SAGA_PAUSE_SECONDS = 1.0
-LINES_MAX = 20
+ROUND_INTERVAL = 0.2
+REOPEN_INTERVAL = 1.0
+SAGA_POLL_INTERVAL = 1.0
+MAX_LINES = 20
 
-Progress = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 
 
-class _Left(msgspec.Struct):
+class _DrainStatus(msgspec.Struct):
     """Result of the latest poll. `snapshot` is None if the log failed with `log_error`."""
 
-    picture: Picture | None = None
+    snapshot: ClusterSnapshot | None = None
     log_error: str = ""
     contents: LogContents = msgspec.field(default_factory=LogContents)
     keep_log: bool = False
@@ -47,8 +56,8 @@ class _Left(msgspec.Struct):
         return contents.in_participant and contents.has_unfinished_work and not self.keep_log
 
     @property
-    def nothing(self) -> bool:
-        snapshot = self.picture
+    def is_drained(self) -> bool:
+        snapshot = self.snapshot
         return snapshot is not None and not (
             snapshot.views or snapshot.unreachable or self.waits_for_sagas
         )
@@ -56,7 +65,7 @@ class _Left(msgspec.Struct):
 
 def run(coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bool = False) -> int:
     """Drain for at most `timeout` seconds, report what remains and return the exit code."""
-    bar = progress_bar(messages())
+    bar = progress_bar(stderr_console())
     peak = 0
     with bar:
         task = bar.add_task("draining", total=None)
@@ -66,39 +75,39 @@ def run(coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bo
             peak = max(peak, remaining)
             bar.update(task, completed=peak - remaining, total=peak)
 
-        with said_once():
+        with deduplicate_warnings():
             status = asyncio.run(_drain(coordinator, timeout, progress, keep_log))
-    code = EXIT_DRAINED if status.nothing else EXIT_LEFT
+    code = EXIT_DRAINED if status.is_drained else EXIT_PENDING
     if as_json:
-        print_json(_as_plain(status, code))
-    elif status.picture is not None:
+        print_json(_to_json(status, code))
+    elif status.snapshot is not None:
         for line in _summarize(status):
-            results().print(line, soft_wrap=True)
-    for line in _what_is_left(status):
-        tell(line)
+            stdout_console().print(line, soft_wrap=True)
+    for line in _describe_remaining(status):
+        notify(line)
     return code
 
 
 async def _drain(
-    coordinator: Coordinator, timeout: float, progress: Progress, keep_log: bool
-) -> _Left:
+    coordinator: Coordinator, timeout: float, progress: ProgressCallback, keep_log: bool
+) -> _DrainStatus:
     deadline = time.monotonic() + timeout
-    status = _Left(keep_log=keep_log)
+    status = _DrainStatus(keep_log=keep_log)
     while True:
         try:
-            await _drain_open(coordinator, status, deadline, progress)
+            await _run_rounds(coordinator, status, deadline, progress)
             status.log_error = ""
         except LogUnavailable as error:
-            status.picture, status.log_error = None, str(error)
+            status.snapshot, status.log_error = None, str(error)
         remaining = deadline - time.monotonic()
-        if status.nothing or remaining <= 0:
+        if status.is_drained or remaining <= 0:
             return status
         # Each attempt reopens the coordinator, to reconnect to participants that were down.
-        await asyncio.sleep(min(REOPEN_SECONDS, remaining))
+        await asyncio.sleep(min(REOPEN_INTERVAL, remaining))
 
 
-async def _drain_open(
-    coordinator: Coordinator, status: _Left, deadline: float, progress: Progress
+async def _run_rounds(
+    coordinator: Coordinator, status: _DrainStatus, deadline: float, progress: ProgressCallback
 ) -> None:
     """Run rounds until draining is complete, `deadline` passes or a participant is unreachable.
 
@@ -113,24 +122,24 @@ async def _drain_open(
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await coordinator.recover()
-            status.picture = await look(coordinator)
-            progress(len(status.picture.views))
+            status.snapshot = await take_snapshot(coordinator)
+            progress(len(status.snapshot.views))
             timed_out = time.monotonic() >= deadline
-            if not status.picture.views or status.picture.unreachable or timed_out:
+            if not status.snapshot.views or status.snapshot.unreachable or timed_out:
                 status.contents = await read_log_contents(coordinator)
-            if status.nothing or status.picture.unreachable or timed_out:
+            if status.is_drained or status.snapshot.unreachable or timed_out:
                 return
-            await asyncio.sleep(PAUSE_SECONDS if status.picture.views else SAGA_PAUSE_SECONDS)
+            await asyncio.sleep(ROUND_INTERVAL if status.snapshot.views else SAGA_POLL_INTERVAL)
     finally:
         await coordinator.close()
 
 
-def _summarize(status: _Left) -> list[str]:
+def _summarize(status: _DrainStatus) -> list[str]:
     """Describe the result, and the data that the log still holds."""
     contents, lines = status.contents, []
-    if status.nothing and contents.has_unfinished_work:
+    if status.is_drained and contents.has_unfinished_work:
         lines.append("Nothing is prepared anywhere, and no transaction is unfinished.")
-    elif status.nothing:
+    elif status.is_drained:
         lines.append("Nothing is prepared anywhere, and nothing is unfinished.")
     counts = {
         "unfinished sagas": contents.unfinished_sagas,
@@ -152,20 +161,20 @@ def _summarize(status: _Left) -> list[str]:
     return lines
 
 
-def _what_is_left(status: _Left) -> list[str]:
+def _describe_remaining(status: _DrainStatus) -> list[str]:
     """Return one line, with its fix, for each obstacle to draining."""
-    if status.picture is None:
+    if status.snapshot is None:
         return [f"{status.log_error}; once the log responds, run `syncpoint drain` again"]
     lines = [
         f"participant {name} cannot be reached: {reason}; bring it back, then run "
         "`syncpoint drain` "
         "again"
-        for name, reason in sorted(status.picture.unreachable.items())
+        for name, reason in sorted(status.snapshot.unreachable.items())
     ]
-    views = status.picture.views
-    lines += [_left_line(view) for view in views[:LINES_MAX]]
-    if len(views) > LINES_MAX:
-        lines.append(f"{len(views) - LINES_MAX} more remain; `syncpoint list` shows them")
+    views = status.snapshot.views
+    lines += [_describe_transaction(view) for view in views[:MAX_LINES]]
+    if len(views) > MAX_LINES:
+        lines.append(f"{len(views) - MAX_LINES} more remain; `syncpoint list` shows them")
     if status.waits_for_sagas:
         lines.append(
             "unfinished sagas or LRAs are in this database's decision log, and a dump would lose "
@@ -175,24 +184,24 @@ def _what_is_left(status: _Left) -> list[str]:
     return lines
 
 
-def _left_line(view: View) -> str:
+def _describe_transaction(view: TransactionView) -> str:
     hint = f"`syncpoint show {view.transaction}` shows what to run"
     advice = {
-        State.IN_FLIGHT: (
+        TransactionViewState.IN_FLIGHT: (
             "its service is running it: stop the service, or wait longer with --timeout"
         ),
-        State.IN_DOUBT: f"recovery could not resolve it: {hint}, then drain again",
-        State.NEEDS_PERSON: f"it needs attention: {hint}",
-        State.FINISHED: "run it again",
+        TransactionViewState.IN_DOUBT: f"recovery could not resolve it: {hint}, then drain again",
+        TransactionViewState.NEEDS_PERSON: f"it needs attention: {hint}",
+        TransactionViewState.FINISHED: "run it again",
     }[view.state]
     branches = ", ".join(f"{branch.participant} {branch.state}" for branch in view.branches)
     return f"transaction {view.transaction} remains, {view.phase} ({branches or 'empty'}): {advice}"
 
 
-def _as_plain(status: _Left, code: int) -> dict[str, object]:
-    snapshot = status.picture
+def _to_json(status: _DrainStatus, code: int) -> dict[str, object]:
+    snapshot = status.snapshot
     return {
-        "drained": status.nothing,
+        "drained": status.is_drained,
         "left": [] if snapshot is None else [view.as_plain() for view in snapshot.views],
         "unreachable": {} if snapshot is None else snapshot.unreachable,
         "log_error": status.log_error,

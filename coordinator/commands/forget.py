@@ -6,60 +6,60 @@ import asyncio
 
 import msgspec
 
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.show import EXIT_NO_SUCH, tell_none
-from syncpoint.coordinator.commands.telling import tell
-from syncpoint.coordinator.commands.words import person
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.show import EXIT_NOT_FOUND, report_not_found
+from syncpoint.coordinator.commands.telling import notify
+from syncpoint.coordinator.commands.words import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import is_server_incident
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.coordinator.operating.acknowledging import (
-    Acknowledged,
+    AcknowledgeResult,
     acknowledge,
     acknowledge_server_incident,
-    shown_incident,
+    format_incident,
 )
 from syncpoint.coordinator.operating.examining import parse_id
-from syncpoint.coordinator.operating.words import read_reason
+from syncpoint.coordinator.operating.words import parse_reason
 
 EXIT_FORGOTTEN = 0
-EXIT_LEFT = 4
+EXIT_NEEDS_ATTENTION = 4
 
 
 def run(coordinator: Coordinator, transaction: str, reason: str, *, as_json: bool) -> int:
     """Acknowledge incidents and return the exit code. Raise `ConfigurationError` for a bad id."""
     if is_server_incident(transaction.strip()):
-        return _run_for_server(coordinator, transaction.strip(), read_reason(reason), as_json)
-    transaction_id, reason = parse_id(transaction), read_reason(reason)
+        return _run_for_server(coordinator, transaction.strip(), parse_reason(reason), as_json)
+    transaction_id, reason = parse_id(transaction), parse_reason(reason)
     result = asyncio.run(_forget(coordinator, transaction_id, reason))
     if not result.known:
-        tell_none(transaction_id, result.status, as_json=as_json)
-        return EXIT_NO_SUCH
-    code = EXIT_LEFT if result.left else EXIT_FORGOTTEN
+        report_not_found(transaction_id, result.status, as_json=as_json)
+        return EXIT_NOT_FOUND
+    code = EXIT_NEEDS_ATTENTION if result.left else EXIT_FORGOTTEN
     if as_json:
-        print_json(_as_plain(transaction_id, result, code))
+        print_json(_to_json(transaction_id, result, code))
     elif result.forgotten:
         for incident in result.forgotten:
-            results().print(f"acknowledged: {shown_incident(incident)}", soft_wrap=True)
+            stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
     elif not result.left:
         message = f"transaction {transaction_id}: there is nothing to acknowledge"
-        results().print(message, soft_wrap=True)
+        stdout_console().print(message, soft_wrap=True)
     for line in result.left.values():
-        tell(line)
+        notify(line)
     return code
 
 
 def _run_for_server(coordinator: Coordinator, gid: str, reason: str, as_json: bool) -> int:
     incident = asyncio.run(_forget_server_incident(coordinator, gid, reason))
-    code = EXIT_NO_SUCH if incident is None else EXIT_FORGOTTEN
+    code = EXIT_NOT_FOUND if incident is None else EXIT_FORGOTTEN
     if as_json:
         forgotten = [msgspec.to_builtins(incident)] if incident else []
         print_json({"incident": gid, "forgotten": forgotten, "exit_code": code})
     elif incident is not None:
-        results().print(f"acknowledged: {shown_incident(incident)}", soft_wrap=True)
+        stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
     if incident is None:
-        tell(f"there is no incident {gid}: `syncpoint list` shows the unacknowledged ones")
+        notify(f"there is no incident {gid}: `syncpoint list` shows the unacknowledged ones")
     return code
 
 
@@ -68,22 +68,24 @@ async def _forget_server_incident(
 ) -> Incident | None:
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        return await acknowledge_server_incident(coordinator.engine().log, gid, reason, person())
+        return await acknowledge_server_incident(
+            coordinator.engine().log, gid, reason, operator_name()
+        )
     finally:
         await coordinator.close()
 
 
 async def _forget(
     coordinator: Coordinator, transaction: TransactionId, reason: str
-) -> Acknowledged:
+) -> AcknowledgeResult:
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        return await acknowledge(coordinator, transaction, reason, person())
+        return await acknowledge(coordinator, transaction, reason, operator_name())
     finally:
         await coordinator.close()
 
 
-def _as_plain(transaction: TransactionId, result: Acknowledged, code: int) -> dict[str, object]:
+def _to_json(transaction: TransactionId, result: AcknowledgeResult, code: int) -> dict[str, object]:
     return {
         "transaction": transaction,
         "forgotten": [msgspec.to_builtins(incident) for incident in result.forgotten],

@@ -10,27 +10,27 @@ import msgspec
 from rich import box
 from rich.table import Table
 
-from syncpoint.coordinator.commands.access import at_terminal
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.access import terminal_principal
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.operating.locks import LockView, free, held_locks
-from syncpoint.coordinator.operating.picture import shown_age
-from syncpoint.coordinator.server.access.folder import AccessFolder
+from syncpoint.coordinator.operating.locks import LockView, force_release, list_held_locks
+from syncpoint.coordinator.operating.picture import format_age
+from syncpoint.coordinator.server.access.folder import StateDirectory
 
 EXIT_DONE = 0
 EXIT_CHANGED = 4
-EXIT_NO_SUCH = 5
+EXIT_NOT_FOUND = 5
 
 
-def show(coordinator: Coordinator, *, as_json: bool) -> int:
+def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:
     """Print every held lock and return the exit code."""
 
     async def look() -> list[LockView]:
-        async with _opened(coordinator) as (_, locks):
+        async with _read_locks(coordinator) as (_, locks):
             return locks
 
     locks = asyncio.run(look())
@@ -38,37 +38,39 @@ def show(coordinator: Coordinator, *, as_json: bool) -> int:
         print_json([msgspec.to_builtins(lock) for lock in locks])
         return EXIT_DONE
     if not locks:
-        results().print("No lock is held.")
+        stdout_console().print("No lock is held.")
         return EXIT_DONE
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for heading in ("lock", "held by", "for", "token", "waiting"):
         table.add_column(heading, overflow="fold")
     for lock in locks:
-        held = shown_age(max(now_ms() - lock.since_ms, 0) / 1000)
+        held = format_age(max(now_ms() - lock.since_ms, 0) / 1000)
         waiting = ", ".join(
-            f"{waiter.process} for {shown_age(waiter.seconds)}" for waiter in lock.waiting
+            f"{waiter.process} for {format_age(waiter.seconds)}" for waiter in lock.waiting
         )
         table.add_row(lock.name, lock.holder, held, str(lock.token), waiting or "none")
-    results().print(table)
+    stdout_console().print(table)
     return EXIT_DONE
 
 
-def take_away(
-    coordinator: Coordinator, directory: AccessFolder, name: str, reason: str, *, as_json: bool
+def free_lock(
+    coordinator: Coordinator, directory: StateDirectory, name: str, reason: str, *, as_json: bool
 ) -> int:
     """Record the action in the audit log, force the lock's release, and return the exit code."""
 
     async def act() -> tuple[int, str]:
-        async with _opened(coordinator) as (log, locks):
+        async with _read_locks(coordinator) as (log, locks):
             view = next((lock for lock in locks if lock.name == name), None)
             if view is None:
                 return (
-                    EXIT_NO_SUCH,
+                    EXIT_NOT_FOUND,
                     f"lock {name} is not held: `syncpoint locks list` shows the held locks",
                 )
-            directory.make()
-            async with directory.audit.action(at_terminal(), "free-lock", name, reason) as outcome:
-                if not await free(log, view):
+            directory.create()
+            async with directory.audit.action(
+                terminal_principal(), "free-lock", name, reason
+            ) as outcome:
+                if not await force_release(log, view):
                     outcome.text = "it has changed hands"
                     return EXIT_CHANGED, f"lock {name} has just changed hands: check its new holder"
             return EXIT_DONE, f"Lock {name} is free. {view.holder} cannot commit under it any more."
@@ -77,17 +79,17 @@ def take_away(
     if as_json:
         print_json({"lock": name, "told": message, "exit_code": code})
     elif code:
-        tell(message)
+        notify(message)
     else:
-        results().print(message, soft_wrap=True)
+        stdout_console().print(message, soft_wrap=True)
     return code
 
 
 @asynccontextmanager
-async def _opened(coordinator: Coordinator) -> AsyncIterator[tuple[Log, list[LockView]]]:
+async def _read_locks(coordinator: Coordinator) -> AsyncIterator[tuple[Log, list[LockView]]]:
     log, members = open_log(coordinator.log_url)
     await log.open()
     try:
-        yield log, await held_locks(log, members)
+        yield log, await list_held_locks(log, members)
     finally:
         await log.close()

@@ -26,10 +26,10 @@ def list_locks(
 
     Changes nothing; safe to run while services are running.
     """
-    from syncpoint.coordinator.commands.lock_list import show
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.lock_list import print_locks
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return show(load_used(config, application), as_json=json)
+    return print_locks(load_with_existing_log(config, application), as_json=json)
 
 
 @locks_app.command()
@@ -49,16 +49,16 @@ def free(
     """
     from pathlib import Path
 
-    from syncpoint.coordinator.commands.lock_list import take_away
-    from syncpoint.coordinator.commands.target import load_for_serving, load_used
+    from syncpoint.coordinator.commands.lock_list import free_lock
+    from syncpoint.coordinator.commands.target import load_for_serving, load_with_existing_log
     from syncpoint.coordinator.locks.rules import check_name
-    from syncpoint.coordinator.operating.words import read_reason
-    from syncpoint.coordinator.server.access.folder import AccessFolder
+    from syncpoint.coordinator.operating.words import parse_reason
+    from syncpoint.coordinator.server.access.folder import StateDirectory
 
-    checked_reason, lock = read_reason(reason), check_name(name)
-    coordinator = load_used(config, application)
-    directory = AccessFolder(Path(load_for_serving(config, application)[1].folder))
-    return take_away(coordinator, directory, lock, checked_reason, as_json=json)
+    checked_reason, lock = parse_reason(reason), check_name(name)
+    coordinator = load_with_existing_log(config, application)
+    directory = StateDirectory(Path(load_for_serving(config, application)[1].folder))
+    return free_lock(coordinator, directory, lock, checked_reason, as_json=json)
 
 
 @locks_app.command()
@@ -76,11 +76,13 @@ def create(
     The participant's `connection(lock=lock)` checks fencing tokens in it. One table serves every
     lock.
     """
-    from syncpoint.coordinator.commands.barrier import create_table, database_of
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.barrier import create_table, get_postgres_participant
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.participants.postgres import fence_table
 
-    participant = database_of(load(config, application), name, "does not check fencing tokens")
+    participant = get_postgres_participant(
+        load_coordinator(config, application), name, "does not check fencing tokens"
+    )
 
     async def run(database: PostgreSQL) -> bool:
         return await database.fences.create()

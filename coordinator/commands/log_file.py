@@ -18,8 +18,8 @@ from syncpoint.coordinator.commands.options import Application, ConfigFile, Json
 from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.log.sqlite.copying import Contents, Progress
-    from syncpoint.coordinator.members.base import Members
+    from syncpoint.coordinator.log.sqlite.copying import LogFileSummary, PageCopyProgress
+    from syncpoint.coordinator.members.base import Membership
 
 
 def backup(
@@ -34,20 +34,20 @@ def backup(
     FILE is created atomically, synced to disk and readable only by its owner. Always back up a log
     with this command: a plain copy of its file misses decisions.
     """
-    from syncpoint.coordinator.commands.output import print_json, results
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
     from syncpoint.coordinator.log.sqlite.backup import back_up
 
-    path, _ = _file_of_log(config, application)
-    with _copied_pages("copying the log") as progress:
+    path, _ = _locate_log_file(config, application)
+    with _page_progress("copying the log") as progress:
         contents = back_up(path, file, force=force, progress=progress)
     if json:
-        print_json({"file": str(file), **_as_plain(contents)})
+        print_json({"file": str(file), **_to_json(contents)})
         return 0
-    results().print(f"Backed up {_told(contents)} to {file}.", soft_wrap=True)
-    results().print(
+    stdout_console().print(f"Backed up {_describe_contents(contents)} to {file}.", soft_wrap=True)
+    stdout_console().print(
         "The backup lacks all later decisions. If you restore it, prepared branches of later "
         "transactions are quarantined for an operator, and idempotency keys used since then are "
-        f"free again. {_unfinished(contents)}",
+        f"free again. {_describe_unfinished(contents)}",
         soft_wrap=True,
     )
     return 0
@@ -73,10 +73,10 @@ def restore(
     to compare the databases and decide. Unfinished commits in the backup are completed again, which
     is safe.
     """
-    from syncpoint.coordinator.commands.output import print_json, results
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
     from syncpoint.coordinator.log.sqlite import restore as restoring
 
-    path, members = _file_of_log(config, application)
+    path, members = _locate_log_file(config, application)
     live_members = asyncio.run(members.alive())
     if live_members:
         raise ConfigurationError(
@@ -84,55 +84,58 @@ def restore(
             "all processes "
             "that use it, and try again"
         )
-    with _copied_pages("checking the backup") as progress:
+    with _page_progress("checking the backup") as progress:
         done = restoring.restore(path, file, force=force, progress=progress)
-    kept = None if done.kept is None else str(done.kept)
+    kept = None if done.replaced_path is None else str(done.replaced_path)
     if json:
-        print_json({"file": str(path), "kept": kept, **_as_plain(done.contents)})
+        print_json({"file": str(path), "kept": kept, **_to_json(done.summary)})
         return 0
-    results().print(f"Restored {_told(done.contents)} to {path}.", soft_wrap=True)
+    stdout_console().print(
+        f"Restored {_describe_contents(done.summary)} to {path}.", soft_wrap=True
+    )
     if kept is not None:
-        results().print(f"The previous log is kept as {kept}.", soft_wrap=True)
+        stdout_console().print(f"The previous log is kept as {kept}.", soft_wrap=True)
     for line in (
         "Decisions made after the backup are lost. Branches of those transactions that are still "
         "prepared are never presumed aborted: `syncpoint recover` quarantines them, `syncpoint "
         "list` shows them, and `syncpoint resolve ID --branch B` resolves each one after you "
         "have compared the databases.",
-        _unfinished(done.contents),
+        _describe_unfinished(done.summary),
         "Idempotency keys used after the backup are free again: a repeated request runs once more.",
     ):
-        results().print(line, soft_wrap=True)
+        stdout_console().print(line, soft_wrap=True)
     return 0
 
 
-def _file_of_log(config: Path | None, application: str | None) -> tuple[Path, Members]:
+def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path, Membership]:
     """Return the log's path and membership; raise `ConfigurationError` if it is not a file."""
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.etcd import EtcdLog
     from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-    from syncpoint.coordinator.log.shared.log import SharedLog
+    from syncpoint.coordinator.log.shared.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
 
-    url = load(config, application).log_url
+    url = load_coordinator(config, application).log_url
     log, members = open_log(url)
     if isinstance(log, SQLiteLog):
         return log.path, members
     if isinstance(log, PostgreSQLLog):
         raise ConfigurationError(
-            f"the log {log.place} is copied and restored with its database, by a base backup and "
+            f"the log {log.location} is copied and restored with its database, by a base "
+            "backup and "
             "not by pg_dump; after restoring one run `syncpoint log restored`; docs/log.md has the "
             "steps"
         )
     if isinstance(log, EtcdLog):
         raise ConfigurationError(
-            f"the log {log.place} is copied and restored with all of etcd: `etcdctl --endpoints "
-            f"{log.place.endpoints[0]} snapshot save FILE`, and to restore it, while no service "
+            f"the log {log.location} is copied and restored with all of etcd: `etcdctl --endpoints "
+            f"{log.location.endpoints[0]} snapshot save FILE`, and to restore it, while no service "
             "runs, `etcdutl snapshot restore FILE` for each member; docs/log.md has the steps"
         )
-    if isinstance(log, SharedLog):
+    if isinstance(log, KeyValueLog):
         raise ConfigurationError(
-            f"the log {log.place} is copied and restored with all of its store; after restoring "
+            f"the log {log.location} is copied and restored with all of its store; after restoring "
             "that, run `syncpoint log restored`; docs/log.md has the steps"
         )
     raise ConfigurationError(
@@ -142,23 +145,23 @@ def _file_of_log(config: Path | None, application: str | None) -> tuple[Path, Me
 
 
 @contextmanager
-def _copied_pages(what: str) -> Iterator[Progress]:
-    from syncpoint.coordinator.commands.output import messages, progress_bar
+def _page_progress(what: str) -> Iterator[PageCopyProgress]:
+    from syncpoint.coordinator.commands.output import progress_bar, stderr_console
 
-    bar = progress_bar(messages())
+    bar = progress_bar(stderr_console())
     with bar:
         task = bar.add_task(what, total=None)
         yield lambda done, of: bar.update(task, completed=done, total=of)
 
 
-def _told(contents: Contents) -> str:
+def _describe_contents(contents: LogFileSummary) -> str:
     newest = datetime.fromtimestamp(contents.newest_ms / 1000, UTC).strftime(
         "%Y-%m-%d %H:%M:%S UTC"
     )
     return f"the decision log {contents.log} with {contents.records} records, up to {newest},"
 
 
-def _unfinished(contents: Contents) -> str:
+def _describe_unfinished(contents: LogFileSummary) -> str:
     if not contents.unfinished:
         return "No commit in it is unfinished."
     return (
@@ -168,7 +171,7 @@ def _unfinished(contents: Contents) -> str:
     )
 
 
-def _as_plain(contents: Contents) -> dict[str, object]:
+def _to_json(contents: LogFileSummary) -> dict[str, object]:
     return {
         "log": contents.log,
         "version": contents.version,

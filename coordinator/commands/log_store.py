@@ -13,12 +13,12 @@ from syncpoint.coordinator.commands.options import Application, ConfigFile
 from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.log.shared.copying import Progress
-    from syncpoint.coordinator.log.shared.log import SharedLog
+    from syncpoint.coordinator.log.shared.copying import KeyCopyProgress
+    from syncpoint.coordinator.log.shared.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
-    from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+    from syncpoint.coordinator.postgresql.place import PostgresURL
 
-_SECONDS = 10.0
+_TIMEOUT = 10.0
 
 
 def create(
@@ -38,45 +38,47 @@ def create(
 
     For a log in several databases, this fixes the membership to the databases in its URL.
     """
-    from syncpoint.coordinator.commands.output import results
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.output import stdout_console
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.paxos import PaxosLog
     from syncpoint.coordinator.log.postgresql import PostgreSQLLog
     from syncpoint.coordinator.paxos import statements as several
-    from syncpoint.coordinator.postgresql.statements import creation
+    from syncpoint.coordinator.postgresql.statements import create_tables_sql
 
-    log, _ = open_log(load(config, application).log_url)
+    log, _ = open_log(load_coordinator(config, application).log_url)
     if isinstance(log, PaxosLog):
         if not sql:
             asyncio.run(log.create(role))
-            results().print(
-                f"The decision log {log.place} is set up in these databases.", soft_wrap=True
+            stdout_console().print(
+                f"The decision log {log.location} is set up in these databases.", soft_wrap=True
             )
             return 0
-        script = several.creation(log.place.schema, role)
+        script = several.create_tables_sql(log.location.schema, role)
         print(script.rstrip())
         return 0
     if not isinstance(log, PostgreSQLLog):
-        results().print("This log needs no tables: the first process that opens it creates it.")
+        stdout_console().print(
+            "This log needs no tables: the first process that opens it creates it."
+        )
         return 0
-    script = creation(log.place.schema, role)
+    script = create_tables_sql(log.location.schema, role)
     if sql:
         print(script.rstrip())  # unformatted, for psql
         return 0
-    asyncio.run(_create(log.place, script))
-    results().print(f"The decision log {log.place} has its tables.", soft_wrap=True)
+    asyncio.run(_create_tables(log.location, script))
+    stdout_console().print(f"The decision log {log.location} has its tables.", soft_wrap=True)
     return 0
 
 
-async def _create(location: PostgreSQLPlace, script: str) -> None:
-    from syncpoint.coordinator.postgresql.client import create, state_of
-    from syncpoint.coordinator.postgresql.session import Session
+async def _create_tables(location: PostgresURL, script: str) -> None:
+    from syncpoint.coordinator.postgresql.client import query_server_state, run_create_script
+    from syncpoint.coordinator.postgresql.session import StoreSession
 
-    session = await Session.open(location, _SECONDS)
+    session = await StoreSession.open(location, _TIMEOUT)
     try:
-        await state_of(session, location, _SECONDS)
-        await create(session, location, script, _SECONDS)
+        await query_server_state(session, location, _TIMEOUT)
+        await run_create_script(session, location, script, _TIMEOUT)
     finally:
         session.close()
 
@@ -91,22 +93,22 @@ def copy(
     its identity, so they finish the transactions that started earlier. The old log rejects all use
     afterwards. If a copy is interrupted, run the same command again.
     """
-    from syncpoint.coordinator.commands.output import messages, progress_bar, results
+    from syncpoint.coordinator.commands.output import progress_bar, stderr_console, stdout_console
     from syncpoint.coordinator.log import open_log
-    from syncpoint.coordinator.log.shared.log import SharedLog
+    from syncpoint.coordinator.log.shared.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
-    from syncpoint.coordinator.log.sqlite.filling import check_free
+    from syncpoint.coordinator.log.sqlite.filling import check_target
 
     old, members = open_log(source)
     new, _ = open_log(target)
-    if not isinstance(new, SQLiteLog | SharedLog):
+    if not isinstance(new, SQLiteLog | KeyValueLog):
         raise ConfigurationError(
             "TO is in the memory of a process, and would be lost when it exits"
         )
-    if not isinstance(old, SQLiteLog | SharedLog):
+    if not isinstance(old, SQLiteLog | KeyValueLog):
         raise ConfigurationError("FROM is in the memory of a process: there is nothing to copy")
     if isinstance(new, SQLiteLog):
-        check_free(new.path)
+        check_target(new.path)
     live_members = asyncio.run(members.alive())
     if live_members:
         raise ConfigurationError(
@@ -114,11 +116,11 @@ def copy(
             "that use it, and "
             "try again"
         )
-    with progress_bar(messages()) as bar:
+    with progress_bar(stderr_console()) as bar:
         task = bar.add_task("copying the log", total=None)
-        count = asyncio.run(_copy(old, new, lambda done: bar.update(task, completed=done)))
-    location = new.path if isinstance(new, SQLiteLog) else new.place
-    results().print(
+        count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
+    location = new.path if isinstance(new, SQLiteLog) else new.location
+    stdout_console().print(
         f"The decision log is at {location} now, with {count} keys. Start the processes with that "
         "URL; the old one no longer works.",
         soft_wrap=True,
@@ -126,24 +128,30 @@ def copy(
     return 0
 
 
-async def _copy(old: SQLiteLog | SharedLog, new: SQLiteLog | SharedLog, progress: Progress) -> int:
-    from syncpoint.coordinator.log.shared.copying import fill
-    from syncpoint.coordinator.log.shared.log import SharedLog
-    from syncpoint.coordinator.log.sqlite.filling import LAYOUT, filling
-    from syncpoint.coordinator.log.sqlite.moving import keys_of, moving, start_of
+async def _copy_log(
+    old: SQLiteLog | KeyValueLog, new: SQLiteLog | KeyValueLog, progress: KeyCopyProgress
+) -> int:
+    from syncpoint.coordinator.log.shared.copying import import_log
+    from syncpoint.coordinator.log.shared.log import KeyValueLog
+    from syncpoint.coordinator.log.sqlite.filling import KEYSPACE, open_importer
+    from syncpoint.coordinator.log.sqlite.moving import (
+        export_keys,
+        open_for_export,
+        read_identity_and_horizon,
+    )
 
-    layout = new.layout if isinstance(new, SharedLog) else LAYOUT
+    layout = new.layout if isinstance(new, KeyValueLog) else KEYSPACE
     async with AsyncExitStack() as stack:
-        if isinstance(old, SharedLog):
-            start, keys = await stack.enter_async_context(old.moving(layout))
+        if isinstance(old, KeyValueLog):
+            start, keys = await stack.enter_async_context(old.export_keys(layout))
         else:
-            connection = stack.enter_context(moving(old.path))
-            start = start_of(connection, old.path)
-            keys = keys_of(connection, old.path, layout)
-        if isinstance(new, SharedLog):
-            return await new.fill(start, keys, progress)
-        with filling(new.path) as file:
-            return await fill(file, start, keys, progress)
+            connection = stack.enter_context(open_for_export(old.path))
+            start = read_identity_and_horizon(connection, old.path)
+            keys = export_keys(connection, old.path, layout)
+        if isinstance(new, KeyValueLog):
+            return await new.import_keys(start, keys, progress)
+        with open_importer(new.path) as file:
+            return await import_log(file, start, keys, progress)
 
 
 def restored(
@@ -167,32 +175,34 @@ def restored(
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
     """
-    from syncpoint.coordinator.commands.output import results
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.output import stdout_console
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.coordinator.log import open_log
-    from syncpoint.coordinator.log.shared.log import SharedLog
+    from syncpoint.coordinator.log.shared.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
     from syncpoint.coordinator.log.sqlite.lowering import lower_horizon
 
-    log, members = open_log(load(config, application).log_url)
+    log, members = open_log(load_coordinator(config, application).log_url)
     if clock_was_ahead and isinstance(log, SQLiteLog):
         return _report_lowering(log.path, lower_horizon(log.path))
-    if not isinstance(log, SharedLog):
+    if not isinstance(log, KeyValueLog):
         raise ConfigurationError(
             "this is not a shared log: restore a file with `syncpoint log restore FILE`"
         )
     live_members = asyncio.run(members.alive())
     if live_members:
         raise ConfigurationError(
-            f"the decision log {log.place} has live members ({', '.join(live_members)}): stop all "
+            f"the decision log {log.location} has live members "
+            f"({', '.join(live_members)}): stop all "
             "processes that use it, and try again"
         )
     if clock_was_ahead:
-        return _report_lowering(log.place, asyncio.run(log.lower_horizon()))
-    if asyncio.run(_restore(log)):
-        return _report_lowering(log.place, True)
-    results().print(
-        f"The decision log {log.place} is marked as restored. Branches of transactions after the "
+        return _report_lowering(log.location, asyncio.run(log.lower_horizon()))
+    if asyncio.run(_mark_restored(log)):
+        return _report_lowering(log.location, True)
+    stdout_console().print(
+        f"The decision log {log.location} is marked as restored. Branches of transactions "
+        "after the "
         "backup that are still prepared are never presumed aborted: `syncpoint recover` "
         "quarantines them, and `syncpoint list` shows them.",
         soft_wrap=True,
@@ -200,14 +210,14 @@ def restored(
     return 0
 
 
-async def _restore(log: SharedLog) -> bool:
+async def _mark_restored(log: KeyValueLog) -> bool:
     """Move the horizon to the present; return True if the log was ahead of a confirmed clock."""
     from syncpoint.coordinator.log.server_clocks import TOLERANCE_MS, read_server_clocks
 
     try:
-        await log.restored()
+        await log.mark_restored()
     except ConfigurationError:
-        readings, local_ms = await read_server_clocks(log.place), time.time() * 1000
+        readings, local_ms = await read_server_clocks(log.location), time.time() * 1000
         is_confirmed = readings and all(abs(ms - local_ms) <= TOLERANCE_MS for ms in readings)
         if is_confirmed and await log.lower_horizon():
             return True
@@ -216,7 +226,7 @@ async def _restore(log: SharedLog) -> bool:
 
 
 def _report_lowering(location: object, was_ahead: bool) -> int:
-    from syncpoint.coordinator.commands.output import results
+    from syncpoint.coordinator.commands.output import stdout_console
 
     message = f"Nothing in the decision log {location} lies in the future: it was not changed."
     if was_ahead:
@@ -226,5 +236,5 @@ def _report_lowering(location: object, was_ahead: bool) -> int:
             "Earlier branches that are prepared without a decision are never presumed aborted: "
             "`syncpoint recover` quarantines them."
         )
-    results().print(message, soft_wrap=True)
+    stdout_console().print(message, soft_wrap=True)
     return 0

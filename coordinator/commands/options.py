@@ -11,10 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
-from syncpoint.coordinator.commands.telling import speak
+from syncpoint.coordinator.commands.telling import set_message_format
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.extras import to_install
-from syncpoint.coordinator.runtime.logs import Format, Level, show, shows_everything
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.runtime.logs import LogFormat as Format
+from syncpoint.coordinator.runtime.logs import LogLevel, configure_logging, is_debug_enabled
 
 ConfigFile = Annotated[
     Path | None,
@@ -56,17 +57,19 @@ LogFormat = Annotated[
 
 
 @contextmanager
-def packages_of(extra: str) -> Iterator[None]:
+def requires_extra(extra: str) -> Iterator[None]:
     """Turn an `ImportError` into a `ConfigurationError` that says how to install `extra`."""
     try:
         yield
     except ImportError as error:
         raise ConfigurationError(
-            f"{error}; this command needs more packages: {to_install(extra)}"
+            f"{error}; this command needs more packages: {install_command(extra)}"
         ) from error
 
 
-def with_logs(command: Callable[..., Any], default_level: Level = "warning") -> Callable[..., Any]:
+def add_logging_options(
+    command: Callable[..., Any], default_level: LogLevel = "warning"
+) -> Callable[..., Any]:
     """Add `--log-level` and `--log-format` to a command, and set up logging before it runs.
 
     Without `--log-level`, the level is `default_level`, or debug if `-v` was given.
@@ -74,18 +77,18 @@ def with_logs(command: Callable[..., Any], default_level: Level = "warning") -> 
 
     @functools.wraps(command)
     def run(
-        *, log_level: Level | None = None, log_format: Format | None = None, **options: Any
+        *, log_level: LogLevel | None = None, log_format: Format | None = None, **options: Any
     ) -> Any:
-        if log_level is None and not shows_everything():
+        if log_level is None and not is_debug_enabled():
             log_level = default_level
-        show(log_level, log_format or "text")
-        speak(log_format or "text")
+        configure_logging(log_level, log_format or "text")
+        set_message_format(log_format or "text")
         return command(**options)
 
     log_level = typer.Option(
         "--log-level", help="The lowest level that is logged to stderr.", show_default=default_level
     )
-    added = {"log_level": Annotated[Level | None, log_level], "log_format": LogFormat}
+    added = {"log_level": Annotated[LogLevel | None, log_level], "log_format": LogFormat}
     signature = inspect.signature(command, eval_str=True)
     parameters = [
         *signature.parameters.values(),

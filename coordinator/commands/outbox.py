@@ -14,18 +14,18 @@ import msgspec
 import typer
 
 from syncpoint.coordinator.commands.options import Application, ConfigFile, Json
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator
     from syncpoint.participants.kafka import Kafka
     from syncpoint.participants.kafka.outbox import Outbox
-    from syncpoint.participants.kafka.outbox_table import Waiting
+    from syncpoint.participants.kafka.outbox_table import TopicBacklog
 
 EXIT_DONE = 0
-EXIT_LEFT = 3
+EXIT_PENDING = 3
 
 outbox_app = typer.Typer(
     name="outbox",
@@ -33,12 +33,12 @@ outbox_app = typer.Typer(
     rich_markup_mode="markdown",
 )
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The Kafka participant's name.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The Kafka participant's name.")]
 
 
 @outbox_app.command()
 def create(
-    name: Name,
+    name: NameArgument,
     config: ConfigFile = None,
     application: Application = None,
     only_print: Annotated[
@@ -50,24 +50,24 @@ def create(
 
     One table serves every Kafka participant of a database.
     """
-    from syncpoint.coordinator.commands.output import results
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.output import stdout_console
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.participants.kafka import outbox_table
 
-    _, outbox = _named(load(config, application), name)
+    _, outbox = _find_outbox(load_coordinator(config, application), name)
     if only_print:
         print(f"{outbox_table.CREATE};\n{outbox_table.GRANT} the_role_of_your_services;")
         return EXIT_DONE
     created = asyncio.run(outbox.create())
     result = "Created" if created else "Already exists:"
     message = f"{result} table {outbox_table.TABLE} in {outbox.database.name}."
-    results().print(message, soft_wrap=True)
+    stdout_console().print(message, soft_wrap=True)
     return EXIT_DONE
 
 
 @outbox_app.command()
 def status(
-    name: Name,
+    name: NameArgument,
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
@@ -76,11 +76,11 @@ def status(
 
     Changes nothing; safe to run at any time.
     """
-    from syncpoint.coordinator.commands.output import print_json, results
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
+    from syncpoint.coordinator.commands.target import load_coordinator
 
-    _, outbox = _named(load(config, application), name)
-    waiting = asyncio.run(outbox.waiting())
+    _, outbox = _find_outbox(load_coordinator(config, application), name)
+    waiting = asyncio.run(outbox.backlog())
     rows = sum(backlog.rows for backlog in waiting)
     oldest = max((backlog.oldest_seconds for backlog in waiting), default=None)
     if json:
@@ -88,17 +88,17 @@ def status(
         print_json({"rows": rows, "oldest_seconds": oldest, "topics": topics})
         return EXIT_DONE
     if not waiting:
-        results().print(f"No rows are pending in the outbox of {name}.", soft_wrap=True)
+        stdout_console().print(f"No rows are pending in the outbox of {name}.", soft_wrap=True)
         return EXIT_DONE
-    results().print(_table(waiting))
-    summary = f"{_rows(rows)}; the oldest has waited for {oldest:.1f} s."
-    results().print(summary, soft_wrap=True)
+    stdout_console().print(_build_table(waiting))
+    summary = f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s."
+    stdout_console().print(summary, soft_wrap=True)
     return EXIT_DONE
 
 
 @outbox_app.command()
 def relay(
-    name: Name,
+    name: NameArgument,
     config: ConfigFile = None,
     application: Application = None,
     once: Annotated[
@@ -114,14 +114,14 @@ def relay(
 
     Exits 0 after a clean stop, or 3 with --once if unpublishable rows remain.
     """
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.target import load_coordinator
 
-    coordinator = load(config, application)
-    events, _ = _named(coordinator, name)
-    return asyncio.run(_relay(coordinator, events, once=once))
+    coordinator = load_coordinator(config, application)
+    events, _ = _find_outbox(coordinator, name)
+    return asyncio.run(_run_relay(coordinator, events, once=once))
 
 
-def _named(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
+def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
     """Return the named participant and its outbox, or raise `ConfigurationError`."""
     participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
     if participant is None:
@@ -136,16 +136,16 @@ def _named(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
     return events, outbox
 
 
-async def _relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
+async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
     """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
-    from syncpoint.coordinator.commands.output import messages, progress_bar
+    from syncpoint.coordinator.commands.output import progress_bar, stderr_console
     from syncpoint.coordinator.commands.signals import until_signal
     from syncpoint.participants.kafka import Relay
 
     published = 0
-    bar = progress_bar(messages())
+    bar = progress_bar(stderr_console())
     with bar:
-        task = bar.add_task(visible(f"publishing {events.name}"), total=None)
+        task = bar.add_task(escape_text(f"publishing {events.name}"), total=None)
 
         def progress(rows: int) -> None:
             nonlocal published
@@ -155,25 +155,25 @@ async def _relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
         relay = Relay(coordinator, events, progress=progress)
         with until_signal():  # a commit in progress finishes before the block exits
             async with coordinator:
-                tell(f"relay of {events.name} is open", logging.INFO)
+                notify(f"relay of {events.name} is open", logging.INFO)
                 await (relay.once() if once else relay.run())
-    return _told(relay.held if once else {}, published)
+    return _report_relay_result(relay.held if once else {}, published)
 
 
-def _told(blocked: Mapping[int, str], published: int) -> int:
-    from syncpoint.coordinator.commands.output import results
+def _report_relay_result(blocked: Mapping[int, str], published: int) -> int:
+    from syncpoint.coordinator.commands.output import stdout_console
 
-    results().print(f"Published {_rows(published)}.")
+    stdout_console().print(f"Published {_format_row_count(published)}.")
     for row, reason in sorted(blocked.items()):
-        tell(
+        notify(
             f"row {row} and the later rows of its topic were not published: "
             f"{one_line(reason)}; fix "
             "that or delete the row, and run the relay again"
         )
-    return EXIT_LEFT if blocked else EXIT_DONE
+    return EXIT_PENDING if blocked else EXIT_DONE
 
 
-def _table(waiting: list[Waiting]) -> object:
+def _build_table(waiting: list[TopicBacklog]) -> object:
     from rich import box
     from rich.table import Table
 
@@ -186,5 +186,5 @@ def _table(waiting: list[Waiting]) -> object:
     return table
 
 
-def _rows(count: int) -> str:
+def _format_row_count(count: int) -> str:
     return "1 row" if count == 1 else f"{count} rows"

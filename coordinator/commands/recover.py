@@ -16,33 +16,38 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from syncpoint.coordinator.commands.output import messages, print_json, progress_bar, results
+from syncpoint.coordinator.commands.output import (
+    print_json,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
 from syncpoint.coordinator.commands.server_incidents import (
     print_server_incident,
     server_incident_json,
 )
-from syncpoint.coordinator.commands.telling import said_once, tell
+from syncpoint.coordinator.commands.telling import deduplicate_warnings, notify
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.recovery import Round
-from syncpoint.coordinator.engine.sweep import Case
+from syncpoint.coordinator.engine.recovery import SweepResult
+from syncpoint.coordinator.engine.sweep import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, one_line
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.model import Status, TransactionId, Xid
-from syncpoint.coordinator.operating.next_step import to_type
+from syncpoint.coordinator.operating.next_step import incident_commands
 
 EXIT_CLEAN = 0
 EXIT_IN_DOUBT = 3
-EXIT_PERSON_NEEDED = 4
+EXIT_NEEDS_ATTENTION = 4
 
-PAUSE_SECONDS = 0.2
-WAITING_PAUSE_SECONDS = 1.0
-ROWS_MAX = 50
+ROUND_INTERVAL = 0.2
+RETRY_INTERVAL = 1.0
+MAX_ROWS = 50
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 
 
-class Finding(msgspec.Struct):
+class UnfinishedTransaction(msgspec.Struct):
     """An unfinished transaction and the result of its recovery. The fields appear in `--json`."""
 
     transaction: TransactionId
@@ -54,14 +59,14 @@ class Finding(msgspec.Struct):
     """Participants of unfinished branches that are missing from this configuration."""
 
 
-class Report(msgspec.Struct):
+class RecoveryReport(msgspec.Struct):
     """Combined result of all recovery rounds; `last` is the most recent round.
 
     `in_doubt` holds only transactions seen in two consecutive rounds. That excludes those that a
     busy service has just prepared and is about to finish.
     """
 
-    last: Round = msgspec.field(default_factory=Round)
+    last: SweepResult = msgspec.field(default_factory=SweepResult)
     in_doubt: set[TransactionId] = msgspec.field(default_factory=set)
     committed: int = 0
     aborted: int = 0
@@ -72,7 +77,7 @@ class Report(msgspec.Struct):
     dry_run: bool = False
     log_error: str = ""
     promotions: list[Incident] = msgspec.field(default_factory=list)
-    findings: dict[TransactionId, Finding] = msgspec.field(default_factory=dict)
+    findings: dict[TransactionId, UnfinishedTransaction] = msgspec.field(default_factory=dict)
 
     @property
     def settled(self) -> bool:
@@ -88,7 +93,7 @@ class Report(msgspec.Struct):
         } & self.in_doubt
 
     @property
-    def person_needed(self) -> bool:
+    def needs_attention(self) -> bool:
         return bool(self.last.incidents or self.last.unreadable or self.forgotten)
 
     @property
@@ -97,50 +102,50 @@ class Report(msgspec.Struct):
 
     @property
     def exit_code(self) -> int:
-        if self.person_needed:
-            return EXIT_PERSON_NEEDED
+        if self.needs_attention:
+            return EXIT_NEEDS_ATTENTION
         return EXIT_CLEAN if self.clean else EXIT_IN_DOUBT
 
 
 def run(coordinator: Coordinator, *, dry_run: bool, wait: float, as_json: bool) -> int:
     """Recover, print the report and return the exit code."""
-    bar = progress_bar(messages())
+    bar = progress_bar(stderr_console())
     with bar:
         task = bar.add_task("recovering", total=None)
 
         def progress(done: int, total: int) -> None:
             bar.update(task, completed=done, total=total)
 
-        with said_once():
+        with deduplicate_warnings():
             report = asyncio.run(_recover(coordinator, dry_run, wait, progress))
     if as_json:
-        print_json(_as_plain(report))
+        print_json(_to_json(report))
     else:
-        _show(report, results())
-    for line in _what_is_left(report):
-        tell(line)
+        _print_report(report, stdout_console())
+    for line in _describe_remaining(report):
+        notify(line)
     return report.exit_code
 
 
 async def _recover(
-    coordinator: Coordinator, dry_run: bool, wait: float, progress: Progress
-) -> Report:
-    report = Report(dry_run=dry_run)
+    coordinator: Coordinator, dry_run: bool, wait: float, progress: ProgressCallback
+) -> RecoveryReport:
+    report = RecoveryReport(dry_run=dry_run)
     deadline = time.monotonic() + wait
     while True:
         try:
             report.log_error = ""
-            await _recover_open(coordinator, report, deadline, progress)
+            await _run_rounds(coordinator, report, deadline, progress)
         except LogUnavailable as error:
             report.log_error = str(error)
         if report.settled or dry_run or time.monotonic() >= deadline:
             return report
         # Each attempt reopens the coordinator, to reconnect to participants that were down.
-        await asyncio.sleep(min(WAITING_PAUSE_SECONDS, max(deadline - time.monotonic(), 0)))
+        await asyncio.sleep(min(RETRY_INTERVAL, max(deadline - time.monotonic(), 0)))
 
 
-async def _recover_open(
-    coordinator: Coordinator, report: Report, deadline: float, progress: Progress
+async def _run_rounds(
+    coordinator: Coordinator, report: RecoveryReport, deadline: float, progress: ProgressCallback
 ) -> None:
     """Open the coordinator and run rounds while they make progress, or until `deadline`.
 
@@ -154,21 +159,21 @@ async def _recover_open(
         while True:
             latest = await coordinator.recover(progress, dry_run=report.dry_run)
             rounds += 1
-            await _add(coordinator, report, latest)
+            await _add_round(coordinator, report, latest)
             made_progress = latest.committed or latest.aborted or latest.quarantined
             quiet = rounds >= 2 and not made_progress
             remaining = deadline - time.monotonic()
             waits = remaining > 0 and not (report.dry_run or report.settled or latest.unreachable)
             if latest.clean or (quiet and not waits):
-                _add_left_alone(report)
+                _add_skipped(report)
                 report.promotions = pending_promotions(await coordinator.engine().log.remembered())
                 return
-            await asyncio.sleep(min(WAITING_PAUSE_SECONDS, remaining) if quiet else PAUSE_SECONDS)
+            await asyncio.sleep(min(RETRY_INTERVAL, remaining) if quiet else ROUND_INTERVAL)
     finally:
         await coordinator.close()
 
 
-async def _add(coordinator: Coordinator, report: Report, latest: Round) -> None:
+async def _add_round(coordinator: Coordinator, report: RecoveryReport, latest: SweepResult) -> None:
     report.in_doubt = latest.in_doubt & report.last.in_doubt
     report.last = latest
     report.rounds += 1
@@ -176,19 +181,21 @@ async def _add(coordinator: Coordinator, report: Report, latest: Round) -> None:
     report.aborted += latest.aborted
     report.quarantined += latest.quarantined
     for case in latest.cases:
-        report.findings[case.transaction] = await _finding(coordinator, report, case)
+        report.findings[case.transaction] = await _describe_case(coordinator, report, case)
     for transaction, reason in latest.unreadable.items():
         parked = f"parked: its record cannot be read: {one_line(reason)}"
-        report.findings[transaction] = Finding(transaction, [], "unreadable", parked)
+        report.findings[transaction] = UnfinishedTransaction(transaction, [], "unreadable", parked)
 
 
-def _add_left_alone(report: Report) -> None:
+def _add_skipped(report: RecoveryReport) -> None:
     for transaction in report.in_doubt - report.findings.keys():
         reason = "skipped: a live process may still be running it"
-        report.findings[transaction] = Finding(transaction, [], "", reason)
+        report.findings[transaction] = UnfinishedTransaction(transaction, [], "", reason)
 
 
-async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Finding:
+async def _describe_case(
+    coordinator: Coordinator, report: RecoveryReport, case: RecoveryCase
+) -> UnfinishedTransaction:
     record = case.record
     named = record.decision.named if record else case.branches
     ended = record.ended if record else frozenset()
@@ -196,14 +203,14 @@ async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Find
     missing = sorted(waits_for - {participant.name for participant in coordinator.participants})
     in_doubt = case.transaction in report.last.in_doubt
     if report.dry_run:
-        result = _WOULD[await coordinator.status(case.transaction)]
-        if result == _WOULD[Status.FORGOTTEN]:
+        result = _DRY_RUN_RESULTS[await coordinator.status(case.transaction)]
+        if result == _DRY_RUN_RESULTS[Status.FORGOTTEN]:
             report.forgotten.add(case.transaction)
     elif in_doubt:
-        result = _why_in_doubt(missing, sorted(waits_for & report.last.unreachable.keys()))
+        result = _explain_in_doubt(missing, sorted(waits_for & report.last.unreachable.keys()))
     else:
         result = _RESULTS[await coordinator.status(case.transaction)]
-    return Finding(
+    return UnfinishedTransaction(
         case.transaction,
         sorted(branch.participant for branch in case.branches),
         str(record.decision.verdict) if record else "nothing",
@@ -212,7 +219,7 @@ async def _finding(coordinator: Coordinator, report: Report, case: Case) -> Find
     )
 
 
-def _why_in_doubt(missing: list[str], unreachable: list[str]) -> str:
+def _explain_in_doubt(missing: list[str], unreachable: list[str]) -> str:
     if missing:
         return f"parked: not configured here: {', '.join(missing)}"
     return (
@@ -222,7 +229,7 @@ def _why_in_doubt(missing: list[str], unreachable: list[str]) -> str:
     )
 
 
-_WOULD = {
+_DRY_RUN_RESULTS = {
     Status.COMMITTED: "would commit",
     Status.ABORTED: "would roll back",
     Status.FORGOTTEN: "would be quarantined: older than the log's horizon",
@@ -237,7 +244,7 @@ _RESULTS = {
 }
 
 
-def _what_is_left(report: Report) -> list[str]:
+def _describe_remaining(report: RecoveryReport) -> list[str]:
     """Return one line, with its fix, for each reason why the exit code is not 0."""
     lines = [
         f"participant {name} cannot be reached: {reason}; bring it back, then run "
@@ -255,7 +262,7 @@ def _what_is_left(report: Report) -> list[str]:
         f"transaction {parked_id} is parked: "
         f"{', '.join(report.findings[parked_id].missing)} is not "
         "configured here; recover where it is, or put it back into the configuration"
-        for parked_id in sorted(report.parked)[:ROWS_MAX]
+        for parked_id in sorted(report.parked)[:MAX_ROWS]
     ]
     restores = sum(map(is_restore, report.last.incidents))
     if restores:
@@ -265,43 +272,45 @@ def _what_is_left(report: Report) -> list[str]:
         )
     if branches := len(report.last.incidents) - restores:
         lines.append(
-            f"{_branches(branches)} attention: compare the databases, repair them manually, and "
+            f"{_format_branch_count(branches)} attention: compare the databases, repair "
+            "them manually, and "
             "run the command shown above for each"
         )
     if report.forgotten:
         lines.append(
-            f"{_transactions(len(report.forgotten))} older than the log's horizon: `syncpoint "
+            f"{_format_transaction_count(len(report.forgotten))} older than the log's "
+            "horizon: `syncpoint "
             "recover` leaves the branches prepared and quarantines them"
         )
     waiting = report.in_doubt - report.parked - report.last.unreadable.keys() - report.forgotten
     if waiting and not report.last.unreachable:
         lines.append(
-            f"{_transactions(len(waiting))} still in doubt; run `syncpoint recover "
+            f"{_format_transaction_count(len(waiting))} still in doubt; run `syncpoint recover "
             "--wait 60` to wait until nothing is"
         )
     return lines
 
 
-def _show(report: Report, console: Console) -> None:
+def _print_report(report: RecoveryReport, console: Console) -> None:
     if report.findings:
         table = Table(box=box.SIMPLE, pad_edge=False)
         table.add_column("transaction", no_wrap=True)
         for heading in ("prepared in", "logged decision", "result"):
             table.add_column(heading)
-        for _, finding in sorted(report.findings.items())[:ROWS_MAX]:
+        for _, finding in sorted(report.findings.items())[:MAX_ROWS]:
             cells = (", ".join(finding.prepared_in), finding.recorded, finding.result)
             table.add_row(finding.transaction, *cells)
         console.print(table)
-        if len(report.findings) > ROWS_MAX:
-            console.print(f"... and {len(report.findings) - ROWS_MAX} more; --json shows them all")
-    for incident in report.last.incidents[:ROWS_MAX]:
-        (print_server_incident if is_restore(incident) else _show_incident)(incident, console)
+        if len(report.findings) > MAX_ROWS:
+            console.print(f"... and {len(report.findings) - MAX_ROWS} more; --json shows them all")
+    for incident in report.last.incidents[:MAX_ROWS]:
+        (print_server_incident if is_restore(incident) else _print_incident)(incident, console)
     for promotion in report.promotions:
         print_server_incident(promotion, console)
-    console.print(_summary(report), soft_wrap=True)
+    console.print(_format_summary(report), soft_wrap=True)
 
 
-def _show_incident(incident: Incident, console: Console) -> None:
+def _print_incident(incident: Incident, console: Console) -> None:
     xid = Xid.parse(incident.gid)
     branch = incident.gid if xid is None else f"{xid.branch} of transaction {xid.transaction}"
     lines = [
@@ -309,17 +318,20 @@ def _show_incident(incident: Incident, console: Console) -> None:
         f"  {one_line(incident.evidence)}",
     ]
     show_command = [] if xid is None else [f"syncpoint show {xid.transaction}"]
-    lines += [f"  run: {command}" for command in [*show_command, *to_type(incident)]]
+    lines += [f"  run: {command}" for command in [*show_command, *incident_commands(incident)]]
     for line in lines:
         console.print(line, soft_wrap=True)
 
 
-def _summary(report: Report) -> str:
+def _format_summary(report: RecoveryReport) -> str:
     if report.dry_run:
-        return f"{_transactions(len(report.findings))} in doubt; nothing was changed (--dry-run)."
+        return (
+            f"{_format_transaction_count(len(report.findings))} in doubt; nothing was changed "
+            "(--dry-run)."
+        )
     if report.log_error and not report.in_doubt:
         return "The log did not respond, so it is not known what is in doubt."
-    if report.clean and not report.findings and not report.person_needed:
+    if report.clean and not report.findings and not report.needs_attention:
         return "Nothing is in doubt."
     return (
         f"{report.committed} committed, {report.aborted} rolled back, {len(report.in_doubt)} "
@@ -327,7 +339,7 @@ def _summary(report: Report) -> str:
     )
 
 
-def _plain_incident(incident: Incident) -> dict[str, object]:
+def _incident_to_json(incident: Incident) -> dict[str, object]:
     """Return the incident for `--json`, with the alternative commands that resolve it."""
     if is_restore(incident):
         return server_incident_json(incident)
@@ -335,18 +347,18 @@ def _plain_incident(incident: Incident) -> dict[str, object]:
     names = {} if xid is None else {"transaction": xid.transaction, "branch": xid.branch}
     kind = "quarantined" if incident.kind is None else str(incident.kind)
     document: dict[str, object] = msgspec.to_builtins(incident)
-    return document | names | {"kind": kind, "commands": to_type(incident)}
+    return document | names | {"kind": kind, "commands": incident_commands(incident)}
 
 
-def _transactions(count: int) -> str:
+def _format_transaction_count(count: int) -> str:
     return f"{count} transaction{'' if count == 1 else 's'}"
 
 
-def _branches(count: int) -> str:
+def _format_branch_count(count: int) -> str:
     return "1 branch needs" if count == 1 else f"{count} branches need"
 
 
-def _as_plain(report: Report) -> dict[str, object]:
+def _to_json(report: RecoveryReport) -> dict[str, object]:
     promotions = [server_incident_json(promotion) for promotion in report.promotions]
     return {
         **({"promotions": promotions} if promotions else {}),
@@ -355,7 +367,7 @@ def _as_plain(report: Report) -> dict[str, object]:
         # None means unknown.
         "in_doubt": sorted(report.in_doubt) or (None if report.log_error else []),
         "quarantined": report.quarantined,
-        "incidents": [_plain_incident(incident) for incident in report.last.incidents],
+        "incidents": [_incident_to_json(incident) for incident in report.last.incidents],
         "unreachable": report.last.unreachable,
         "unreadable": report.last.unreadable,
         "log_error": report.log_error,

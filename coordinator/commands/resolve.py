@@ -6,36 +6,41 @@ import asyncio
 
 import msgspec
 
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.operating.resolving import Order, Refusal, Resolution, resolve
+from syncpoint.coordinator.operating.resolving import (
+    Resolution,
+    ResolveOrder,
+    ResolveRejected,
+    resolve,
+)
 
 EXIT_RESOLVED = 0
-EXIT_LEFT = 3
-EXIT_REFUSED = 4
+EXIT_PENDING = 3
+EXIT_REJECTED = 4
 
 
-def run(coordinator: Coordinator, request: Order, *, as_json: bool) -> int:
+def run(coordinator: Coordinator, request: ResolveOrder, *, as_json: bool) -> int:
     """Apply the decision, print the result and return the exit code."""
     rejection, resolution = "", Resolution("")
     try:
         resolution = asyncio.run(_resolve(coordinator, request))
-    except Refusal as error:
+    except ResolveRejected as error:
         rejection = one_line(error)
-    code = EXIT_REFUSED if rejection else EXIT_LEFT if resolution.left else EXIT_RESOLVED
+    code = EXIT_REJECTED if rejection else EXIT_PENDING if resolution.left else EXIT_RESOLVED
     if as_json:
-        print_json(_as_plain(request, resolution, rejection, code))
+        print_json(_to_json(request, resolution, rejection, code))
     elif resolution.said:
         prefix = "dry run, nothing was changed: " if request.dry_run else ""
-        results().print(prefix + resolution.said, soft_wrap=True)
+        stdout_console().print(prefix + resolution.said, soft_wrap=True)
     for line in filter(None, (rejection, resolution.left)):
-        tell(line)
+        notify(line)
     return code
 
 
-async def _resolve(coordinator: Coordinator, request: Order) -> Resolution:
+async def _resolve(coordinator: Coordinator, request: ResolveOrder) -> Resolution:
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
         return await resolve(coordinator, request)
@@ -43,8 +48,8 @@ async def _resolve(coordinator: Coordinator, request: Order) -> Resolution:
         await coordinator.close()
 
 
-def _as_plain(
-    request: Order, resolution: Resolution, rejection: str, code: int
+def _to_json(
+    request: ResolveOrder, resolution: Resolution, rejection: str, code: int
 ) -> dict[str, object]:
     return {
         "transaction": request.transaction,

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.saga_journals import opened
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.saga_journals import open_journals
 from syncpoint.coordinator.commands.target import require_log
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.lra.codec import is_action
+from syncpoint.coordinator.lra.codec import is_lra
 from syncpoint.saga.journal_export import StoredJournal, read_export, read_unfinished, write_export
 from syncpoint.saga.replay_check import ReplayReport, check_journals
 
@@ -22,8 +22,8 @@ EXIT_PROBLEMS = 4
 
 async def read_log(coordinator: Coordinator) -> AsyncGenerator[StoredJournal, None]:
     """Yield the unfinished sagas of the coordinator's log, as stored, without LRAs."""
-    async with opened(require_log(coordinator), decode=False) as sagas:
-        async for journal in read_unfinished(sagas.journal, lambda start: not is_action(start)):
+    async with open_journals(require_log(coordinator), decode=False) as sagas:
+        async for journal in read_unfinished(sagas.journal, lambda start: not is_lra(start)):
             yield journal
 
 
@@ -45,7 +45,7 @@ def export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
     if as_json:
         print_json({"file": str(path), "sagas": count})
     else:
-        results().print(f"Unfinished sagas exported to {path}: {count}.", soft_wrap=True)
+        stdout_console().print(f"Unfinished sagas exported to {path}: {count}.", soft_wrap=True)
     return 0
 
 
@@ -56,7 +56,7 @@ def replay(coordinator: Coordinator, export_file: Path | None, *, as_json: bool)
     if as_json:
         print_json({**msgspec.to_builtins(report), "exit_code": code})
         return code
-    console = results()
+    console = stdout_console()
     for problem in report.problems:
         console.print(str(problem), soft_wrap=True)
     for service, count in report.skipped.items():

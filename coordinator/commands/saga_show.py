@@ -10,70 +10,70 @@ import msgspec
 from rich.console import Console
 from rich.tree import Tree
 
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.saga_journals import opened
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.saga_journals import open_journals
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.lra.codec import named_in
-from syncpoint.coordinator.operating.picture import shown_age
-from syncpoint.coordinator.operating.sagas import Choice, ShownSaga, examine_saga
-from syncpoint.coordinator.texts import typed
+from syncpoint.coordinator.lra.codec import extract_lra_id
+from syncpoint.coordinator.operating.picture import format_age
+from syncpoint.coordinator.operating.sagas import SagaChoice, SagaDetail, describe_saga
+from syncpoint.coordinator.texts import shell_quote
 from syncpoint.saga.family import Relative
 from syncpoint.saga.protocol import DEADLINE
 from syncpoint.saga.timeline import StepLine, Work
 
-EXIT_SHOWN = 0
-EXIT_NO_SUCH = 5
+EXIT_FOUND = 0
+EXIT_NOT_FOUND = 5
 
-CHARACTERS_MAX = 200
+MAX_VALUE_LENGTH = 200
 
 
 def run(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
     """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
-    if run_if_there(coordinator, saga, as_json=as_json):
-        return EXIT_SHOWN
-    tell_none(saga, as_json=as_json)
-    return EXIT_NO_SUCH
+    if print_if_exists(coordinator, saga, as_json=as_json):
+        return EXIT_FOUND
+    report_not_found(saga, as_json=as_json)
+    return EXIT_NOT_FOUND
 
 
-def run_if_there(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
+def print_if_exists(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
     """Print the saga or LRA with this id. If there is none, print nothing and return False."""
-    detail = asyncio.run(_look(coordinator, named_in(saga)))
+    detail = asyncio.run(_load_saga(coordinator, extract_lra_id(saga)))
     if detail is None:
         return False
     if as_json:
-        print_json(_as_plain(detail))
+        print_json(_to_json(detail))
     else:
-        _show(detail, results())
+        _print_saga(detail, stdout_console())
     return True
 
 
-def tell_none(saga: str, *, as_json: bool) -> None:
+def report_not_found(saga: str, *, as_json: bool) -> None:
     """Report that the saga does not exist, with the possible reasons."""
     reason = "it was never started, or has finished and was purged"
     if as_json:
-        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NO_SUCH})
-    tell(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
+        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NOT_FOUND})
+    notify(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
 
 
-async def _look(coordinator: Coordinator, saga: str) -> ShownSaga | None:
-    async with opened(coordinator) as sagas:
-        return await examine_saga(sagas, saga)
+async def _load_saga(coordinator: Coordinator, saga: str) -> SagaDetail | None:
+    async with open_journals(coordinator) as sagas:
+        return await describe_saga(sagas, saga)
 
 
-def _commands(detail: ShownSaga) -> list[str]:
+def _list_commands(detail: SagaDetail) -> list[str]:
     """Return the commands that an operator can run for this saga."""
-    return [_command(detail.run.start.saga, choice) for choice in detail.choices]
+    return [_format_command(detail.run.start.saga, choice) for choice in detail.choices]
 
 
-def _command(saga: str, choice: Choice) -> str:
+def _format_command(saga: str, choice: SagaChoice) -> str:
     step = f" {choice.step}" if choice.step else ""
-    return f"syncpoint sagas {choice.verb} {typed(saga)}{step} --reason TEXT"
+    return f"syncpoint sagas {choice.verb} {shell_quote(saga)}{step} --reason TEXT"
 
 
-def _show(detail: ShownSaga, console: Console) -> None:
+def _print_saga(detail: SagaDetail, console: Console) -> None:
     timeline, started_ms = detail.line, detail.began_ms
     duration = (timeline.ended_ms or now_ms()) - started_ms
     state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
@@ -81,26 +81,26 @@ def _show(detail: ShownSaga, console: Console) -> None:
         "saga": detail.run.start.saga,
         "function": detail.run.start.definition,
         "run": detail.run.start.run,
-        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {shown_age(duration / 1000)}",
-        "owner": f"{timeline.owner or 'none yet'}{_alive(detail)}",
-        "service": detail.service.shown if detail.service else "",
+        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}",
+        "owner": f"{timeline.owner or 'none yet'}{_format_liveness(detail)}",
+        "service": detail.service.display_name if detail.service else "",
         "parent": _describe_relative(detail.parent) if detail.parent else "",
-        "waiting for": _awaited(detail),
+        "waiting for": _describe_missing_service(detail),
         "now": ", ".join(timeline.doing())
         if timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children
         else "",
-        "progress": "" if timeline.progress is None else shown_progress(timeline.progress),
+        "progress": "" if timeline.progress is None else format_progress(timeline.progress),
         "parked": one_line(timeline.parked),
         "undo reason": one_line(timeline.cause),
-        "result": _shortened(timeline.result) if timeline.result is not None else "",
+        "result": _truncate(timeline.result) if timeline.result is not None else "",
     }
     for name, value in fields.items():
         if value:
             console.print(f"{name:13} {value}", soft_wrap=True)
     for child in detail.children:
         console.print(f"{'child':13} {_describe_relative(child)}", soft_wrap=True)
-    _show_what_came(detail, console)
-    for command in _commands(detail):
+    _print_inputs(detail, console)
+    for command in _list_commands(detail):
         console.print(f"{'command':13} {command}", soft_wrap=True)
     tree = Tree(detail.run.start.definition)
     for step in timeline.steps:
@@ -115,90 +115,92 @@ def _describe_relative(relative: Relative) -> str:
     return f"{relative.saga} ({', '.join(filter(None, details))})"
 
 
-def _show_what_came(detail: ShownSaga, console: Console) -> None:
+def _print_inputs(detail: SagaDetail, console: Console) -> None:
     """Print the operators' interventions and the events sent to the saga."""
     timeline, started_ms = detail.line, detail.began_ms
     for intervention in timeline.said:
-        at = _since(intervention.at_ms, started_ms)
+        at = _format_offset(intervention.at_ms, started_ms)
         label = "timed out" if intervention.by == DEADLINE else "operator"
         text = f"{label:13} {intervention.what}, by {intervention.by} {at}: {intervention.reason}"
         console.print(text, soft_wrap=True)
     for event in timeline.events:
         by = f", by {event.by}" if event.by else ""
         description = (
-            f"{event.name} {_shortened(event.value)}{by} {_since(event.at_ms, started_ms)}"
+            f"{event.name} {_truncate(event.value)}{by} {_format_offset(event.at_ms, started_ms)}"
         )
         state = "not yet received" if event.state == "waiting" else event.state
         reason = f": {one_line(event.error)}" if event.error else ""
         console.print(f"{'event':13} {description}: {state}{reason}", soft_wrap=True)
 
 
-def _awaited(detail: ShownSaga) -> str:
+def _describe_missing_service(detail: SagaDetail) -> str:
     """Return a hint if the saga is waiting for a process of its service."""
     if not detail.waits_for or detail.service is None:
         return ""
     return (
         "a process of its service: start one. If the service was renamed or moved, use "
-        f"Sagas(coordinator, formerly=[{detail.service.short!r}])"
+        f"Sagas(coordinator, formerly=[{detail.service.short_name!r}])"
     )
 
 
 def _add_step(tree: Tree, step: StepLine, started_ms: int) -> None:
     arguments = step.arguments
     if isinstance(arguments, dict):
-        arguments = ", ".join(f"{name}={_plain(value)}" for name, value in arguments.items())
-    text = f"{step.name}({_shortened(arguments, quoted=False)})  {_took(step, started_ms)}"
+        arguments = ", ".join(f"{name}={_encode_json(value)}" for name, value in arguments.items())
+    text = f"{step.name}({_truncate(arguments, quoted=False)})  {_format_timing(step, started_ms)}"
     branch = tree.add(text)
     _add_failures(branch, step, started_ms)
     if step.state == "succeeded":
-        branch.add(f"returned {_shortened(step.result)}")
+        branch.add(f"returned {_truncate(step.result)}")
     elif step.error:
         branch.add(one_line(step.error))
     if step.compensation is not None:
-        compensation_node = branch.add(f"compensation  {_took(step.compensation, started_ms)}")
+        compensation_node = branch.add(
+            f"compensation  {_format_timing(step.compensation, started_ms)}"
+        )
         _add_failures(compensation_node, step.compensation, started_ms)
 
 
 def _add_failures(tree: Tree, operation: Work, started_ms: int) -> None:
     for number, failure in enumerate(operation.failures, 1):
-        at = _since(failure.at_ms, started_ms)
+        at = _format_offset(failure.at_ms, started_ms)
         tree.add(f"attempt {number} failed {at}: {one_line(failure.error)}")
 
 
-def _took(operation: Work, started_ms: int) -> str:
+def _format_timing(operation: Work, started_ms: int) -> str:
     duration = (
         ""
         if operation.ended_ms is None
         else f" in {(operation.ended_ms - operation.began_ms) / 1000:.3f} s"
     )
-    return f"{operation.state}{duration}, started {_since(operation.began_ms, started_ms)}"
+    return f"{operation.state}{duration}, started {_format_offset(operation.began_ms, started_ms)}"
 
 
-def _since(at_ms: int, started_ms: int) -> str:
+def _format_offset(at_ms: int, started_ms: int) -> str:
     return f"at {max(at_ms - started_ms, 0) / 1000:.3f} s"
 
 
-def _alive(detail: ShownSaga) -> str:
+def _format_liveness(detail: SagaDetail) -> str:
     if not detail.line.owner or detail.line.ended_ms is not None:
         return ""
     return " alive" if detail.owner_alive else " dead"
 
 
-def _plain(value: Any) -> str:
+def _encode_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def shown_progress(progress: Any) -> str:
+def format_progress(progress: Any) -> str:
     """Format a saga's published progress: strings verbatim, other values as JSON."""
-    return _shortened(progress, quoted=not isinstance(progress, str))
+    return _truncate(progress, quoted=not isinstance(progress, str))
 
 
-def _shortened(value: Any, *, quoted: bool = True) -> str:
-    text = _plain(value) if quoted else str(value)
-    return text if len(text) <= CHARACTERS_MAX else f"{text[: CHARACTERS_MAX - 1]}…"
+def _truncate(value: Any, *, quoted: bool = True) -> str:
+    text = _encode_json(value) if quoted else str(value)
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[: MAX_VALUE_LENGTH - 1]}…"
 
 
-def _as_plain(detail: ShownSaga) -> dict[str, object]:
+def _to_json(detail: SagaDetail) -> dict[str, object]:
     document: dict[str, object] = msgspec.to_builtins(detail.line)
     start = detail.run.start
     return {
@@ -207,10 +209,10 @@ def _as_plain(detail: ShownSaga) -> dict[str, object]:
         "function": start.definition,
         "began_ms": detail.began_ms,
         "owner_alive": detail.owner_alive,
-        "service": detail.service.shown if detail.service else "",
+        "service": detail.service.display_name if detail.service else "",
         "waits_for": detail.waits_for,
         "parent": msgspec.to_builtins(detail.parent),
         "children": msgspec.to_builtins(detail.children),
-        "commands": _commands(detail),
+        "commands": _list_commands(detail),
         **document,
     }

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from syncpoint.coordinator.commands.options import Application, ConfigFile, Json, Reason
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from syncpoint.saga.course import Course
-    from syncpoint.saga.intervening import Judgement
+    from syncpoint.saga.course import SagaJournalState
+    from syncpoint.saga.intervening import InterventionResult
 
 EXIT_DONE = 0
-EXIT_CONTRADICTS = 4
-EXIT_NO_SUCH = 5
+EXIT_CONFLICT = 4
+EXIT_NOT_FOUND = 5
 
 sagas_app = typer.Typer(
     name="sagas",
@@ -30,7 +30,7 @@ sagas_app = typer.Typer(
     rich_markup_mode="markdown",
 )
 
-Saga = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.")]
+SagaArgument = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.")]
 
 
 @sagas_app.command("list")
@@ -58,17 +58,23 @@ def list_sagas(
     Changes nothing; safe to run while services are running.
     """
     from syncpoint.coordinator.commands.saga_list import parse_state, run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
     state_filter = parse_state(state)
     return run(
-        load_used(config, application), everything=everything, state=state_filter, as_json=json
+        load_with_existing_log(config, application),
+        everything=everything,
+        state=state_filter,
+        as_json=json,
     )
 
 
 @sagas_app.command()
 def show(
-    saga: Saga, config: ConfigFile = None, application: Application = None, json: Json = False
+    saga: SagaArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
 ) -> int:
     """Show one saga: its steps with their times, attempts, results and exceptions, as a tree.
 
@@ -77,14 +83,14 @@ def show(
     Exits 0, or 5 when there is no such saga.
     """
     from syncpoint.coordinator.commands.saga_show import run
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return run(load_used(config, application), saga, as_json=json)
+    return run(load_with_existing_log(config, application), saga, as_json=json)
 
 
 @sagas_app.command()
 def cancel(
-    saga: Saga,
+    saga: SagaArgument,
     reason: Reason,
     config: ConfigFile = None,
     application: Application = None,
@@ -99,12 +105,12 @@ def cancel(
     """
     from syncpoint.saga import intervening
 
-    return _say(config, application, saga, reason, intervening.cancel, as_json=json)
+    return _intervene(config, application, saga, reason, intervening.cancel, as_json=json)
 
 
 @sagas_app.command()
 def compensate(
-    saga: Saga,
+    saga: SagaArgument,
     reason: Reason,
     config: ConfigFile = None,
     application: Application = None,
@@ -119,12 +125,12 @@ def compensate(
     """
     from syncpoint.saga import intervening
 
-    return _say(config, application, saga, reason, intervening.compensate, as_json=json)
+    return _intervene(config, application, saga, reason, intervening.compensate, as_json=json)
 
 
 @sagas_app.command()
 def resume(
-    saga: Saga,
+    saga: SagaArgument,
     reason: Reason,
     config: ConfigFile = None,
     application: Application = None,
@@ -136,12 +142,12 @@ def resume(
     """
     from syncpoint.saga import intervening
 
-    return _say(config, application, saga, reason, intervening.resume, as_json=json)
+    return _intervene(config, application, saga, reason, intervening.resume, as_json=json)
 
 
 @sagas_app.command()
 def skip(
-    saga: Saga,
+    saga: SagaArgument,
     step: Annotated[str, typer.Argument(metavar="STEP", help="The step's id, or its name.")],
     reason: Reason,
     config: ConfigFile = None,
@@ -156,19 +162,19 @@ def skip(
     Exits 0, 4 when no such step is waiting to be compensated, 5 when there is no such saga.
     """
     from syncpoint.coordinator.commands import saga_journals
-    from syncpoint.coordinator.commands.target import load_used
-    from syncpoint.coordinator.operating.words import read_reason
+    from syncpoint.coordinator.commands.target import load_with_existing_log
+    from syncpoint.coordinator.operating.words import parse_reason
 
-    checked_reason = read_reason(reason)
+    checked_reason = parse_reason(reason)
     result = asyncio.run(
-        saga_journals.skip(load_used(config, application), saga, step, checked_reason)
+        saga_journals.skip(load_with_existing_log(config, application), saga, step, checked_reason)
     )
     return _report(saga, result, as_json=json)
 
 
 @sagas_app.command()
 def send(
-    saga: Saga,
+    saga: SagaArgument,
     event: Annotated[str, typer.Argument(metavar="EVENT", help="The event's name.")],
     value: Annotated[
         str | None,
@@ -187,16 +193,16 @@ def send(
     Exits 0, 4 when the saga no longer accepts events or expects another type of value, 5 when there
     is no such saga.
     """
-    from syncpoint.coordinator.commands.words import person
+    from syncpoint.coordinator.commands.words import operator_name
     from syncpoint.saga import intervening, sending
 
-    payload = None if value is None else sending.read_value(value)
-    sent = sending.made(event, payload, key, person())
+    payload = None if value is None else sending.parse_event_value(value)
+    sent = sending.create_event(event, payload, key, operator_name())
 
-    def judge(state: Course, by: str, checked_reason: str) -> Judgement:
+    def judge(state: SagaJournalState, by: str, checked_reason: str) -> InterventionResult:
         return intervening.send(state, sent)
 
-    return _say(config, application, saga, None, judge, as_json=json)
+    return _intervene(config, application, saga, None, judge, as_json=json)
 
 
 @sagas_app.command()
@@ -212,9 +218,9 @@ def export(
     Changes nothing in the log.
     """
     from syncpoint.coordinator.commands import saga_replay
-    from syncpoint.coordinator.commands.target import load_used
+    from syncpoint.coordinator.commands.target import load_with_existing_log
 
-    return saga_replay.export(load_used(config, application), file, as_json=json)
+    return saga_replay.export(load_with_existing_log(config, application), file, as_json=json)
 
 
 @sagas_app.command()
@@ -237,34 +243,34 @@ def replay(
     Exits 0, or 4 when it lists a saga.
     """
     from syncpoint.coordinator.commands import saga_replay
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.target import load_coordinator
 
     if application is None:
         raise ConfigurationError(
             "the replay check needs the saga functions: name their coordinator, for example with "
             "--app shop.orders:coordinator"
         )
-    return saga_replay.replay(load(config, application), journals, as_json=json)
+    return saga_replay.replay(load_coordinator(config, application), journals, as_json=json)
 
 
-def _say(
+def _intervene(
     config: ConfigFile,
     application: Application,
     saga: str,
     reason: str | None,
-    validate: Callable[[Course, str, str], Judgement],
+    validate: Callable[[SagaJournalState, str, str], InterventionResult],
     *,
     as_json: bool,
 ) -> int:
     """Record an operator's intervention, print the result and return the exit code."""
     from syncpoint.coordinator.commands.saga_journals import intervene
-    from syncpoint.coordinator.commands.target import load_used
-    from syncpoint.coordinator.operating.words import read_reason
+    from syncpoint.coordinator.commands.target import load_with_existing_log
+    from syncpoint.coordinator.operating.words import parse_reason
 
-    checked_reason = "" if reason is None else read_reason(reason)
+    checked_reason = "" if reason is None else parse_reason(reason)
     result = asyncio.run(
         intervene(
-            load_used(config, application),
+            load_with_existing_log(config, application),
             saga,
             lambda state, by: validate(state, by, checked_reason),
         )
@@ -272,21 +278,21 @@ def _say(
     return _report(saga, result, as_json=as_json)
 
 
-def _report(saga: str, result: Judgement | None, *, as_json: bool) -> int:
+def _report(saga: str, result: InterventionResult | None, *, as_json: bool) -> int:
     """Print the result of an intervention and return the exit code."""
-    from syncpoint.coordinator.commands.output import print_json, results
-    from syncpoint.coordinator.commands.saga_show import tell_none
+    from syncpoint.coordinator.commands.output import print_json, stdout_console
+    from syncpoint.coordinator.commands.saga_show import report_not_found
 
     if result is None:
-        tell_none(saga, as_json=as_json)
-        return EXIT_NO_SUCH
-    code = EXIT_CONTRADICTS if result.contradicts else EXIT_DONE
-    message = f"saga {saga} {result.told}"
+        report_not_found(saga, as_json=as_json)
+        return EXIT_NOT_FOUND
+    code = EXIT_CONFLICT if result.is_rejected else EXIT_DONE
+    message = f"saga {saga} {result.message}"
     if as_json:
         recorded = result.event is not None
         print_json({"saga": saga, "recorded": recorded, "told": message, "exit_code": code})
-    elif result.contradicts:
-        tell(message)
+    elif result.is_rejected:
+        notify(message)
     else:
-        results().print(f"{message[0].upper()}{message[1:]}.", soft_wrap=True)
+        stdout_console().print(f"{message[0].upper()}{message[1:]}.", soft_wrap=True)
     return code

@@ -10,8 +10,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from syncpoint.coordinator.commands.access import at_terminal
-from syncpoint.coordinator.commands.options import Application, ConfigFile, packages_of
+from syncpoint.coordinator.commands.access import terminal_principal
+from syncpoint.coordinator.commands.options import Application, ConfigFile, requires_extra
 
 
 def serve(
@@ -44,23 +44,27 @@ def serve(
     """
     from syncpoint.coordinator.commands.target import load_for_serving
 
-    with packages_of("serve"):
+    with requires_extra("serve"):
         from syncpoint.coordinator.server import daemon
-        from syncpoint.coordinator.server.access.entrance import Entrance
-        from syncpoint.coordinator.server.access.folder import AccessFolder
-        from syncpoint.coordinator.server.access.surroundings import warn
-        from syncpoint.coordinator.server.listening import is_loopback, listen, tls
-        from syncpoint.coordinator.server.lra import Interface
+        from syncpoint.coordinator.server.access.entrance import Authenticator
+        from syncpoint.coordinator.server.access.folder import StateDirectory
+        from syncpoint.coordinator.server.access.surroundings import log_serve_warnings
+        from syncpoint.coordinator.server.listening import (
+            create_server_tls_context,
+            is_loopback,
+            listen,
+        )
+        from syncpoint.coordinator.server.lra import LRACoordinatorAPI
 
     coordinator, serve_config = load_for_serving(config, application)
     options = {"host": host, "port": port, "certificate": certificate, "key": key}
     overrides = {name: value for name, value in options.items() if value is not None}
     serve_config = msgspec.structs.replace(serve_config, **overrides)
-    context = tls(serve_config.certificate, serve_config.key)
-    warn(serve_config)
+    context = create_server_tls_context(serve_config.certificate, serve_config.key)
+    log_serve_warnings(serve_config)
     with listen(serve_config.host, serve_config.port, secure=context is not None) as listener:
-        authenticator = Entrance(
-            AccessFolder(Path(serve_config.folder)),
+        authenticator = Authenticator(
+            StateDirectory(Path(serve_config.folder)),
             loopback=is_loopback(listener),
             secure=context is not None,
             hosts=serve_config.hosts,
@@ -70,8 +74,8 @@ def serve(
             open_lra=serve_config.open_lra,
             per_second=serve_config.requests_per_second,
         )
-        lra = Interface(
-            authenticator.folder.audit,
+        lra = LRACoordinatorAPI(
+            authenticator.state_dir.audit,
             callbacks=serve_config.lra_callbacks,
             url=serve_config.lra_url,
             is_open=serve_config.open_lra,
@@ -79,9 +83,9 @@ def serve(
             ca=serve_config.lra_ca,
             proxied_hosts=authenticator.hosts,
         )
-        local_operator = at_terminal() if sys.stderr.isatty() else None
+        local_operator = terminal_principal() if sys.stderr.isatty() else None
         serving = daemon.run(
-            coordinator, listener, authenticator, tls=context, watcher=local_operator, lra=lra
+            coordinator, listener, authenticator, tls=context, terminal_user=local_operator, lra=lra
         )
         asyncio.run(serving)
     return 0

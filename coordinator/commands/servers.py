@@ -12,7 +12,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 
 @contextmanager
-def two_servers(
+def run_two_servers(
     max_prepared_transactions: int = 64, settings: Mapping[str, str] | None = None
 ) -> Iterator[tuple[EmbeddedServer, ...]]:
     """Run two new servers for the duration of the block."""
@@ -20,12 +20,12 @@ def two_servers(
         EmbeddedServer(settings, max_prepared_transactions=max_prepared_transactions)
         for _ in range(2)
     )
-    with running(*servers) as started:
+    with run_servers(*servers) as started:
         yield started
 
 
 @contextmanager
-def running(*servers: EmbeddedServer) -> Iterator[tuple[EmbeddedServer, ...]]:
+def run_servers(*servers: EmbeddedServer) -> Iterator[tuple[EmbeddedServer, ...]]:
     """Start the servers in parallel, and stop them however the block exits."""
     with ExitStack() as stack:
         for server in servers:

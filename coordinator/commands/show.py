@@ -15,68 +15,70 @@ from rich.console import Console, Group
 from rich.table import Table
 
 from syncpoint.coordinator.commands import saga_show
-from syncpoint.coordinator.commands.list_transactions import tell_unreachable
-from syncpoint.coordinator.commands.output import print_json, results
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.list_transactions import report_unreachable
+from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.lra.codec import named_in
+from syncpoint.coordinator.lra.codec import extract_lra_id
 from syncpoint.coordinator.model import Status, TransactionId
 from syncpoint.coordinator.operating.examining import (
-    Examined,
-    Shown,
-    ShownBranch,
-    examine,
+    BranchDetail,
+    TransactionDetail,
+    TransactionLookup,
+    describe_transaction,
+    explain_missing,
     parse_id,
-    why_none,
 )
-from syncpoint.coordinator.operating.picture import Picture, shown_age, shown_owner
-from syncpoint.coordinator.operating.words import shown_word
+from syncpoint.coordinator.operating.picture import ClusterSnapshot, format_age, format_owner
+from syncpoint.coordinator.operating.words import format_decision
 
-EXIT_SHOWN = 0
-EXIT_NO_SUCH = 5
+EXIT_FOUND = 0
+EXIT_NOT_FOUND = 5
 
 
 def run(coordinator: Coordinator, transaction: str, *, as_json: bool) -> int:
     """Print the transaction and return the exit code. Raise `ConfigurationError` for a bad id."""
-    transaction_id = parse_id(named_in(transaction))
-    lookup = asyncio.run(_look(coordinator, transaction_id))
-    if lookup.shown is None:
-        if saga_show.run_if_there(coordinator, transaction_id, as_json=as_json):
-            return EXIT_SHOWN
-        tell_none(transaction_id, lookup.status, as_json=as_json)
-        tell_unreachable(lookup.picture)
-        return EXIT_NO_SUCH
+    transaction_id = parse_id(extract_lra_id(transaction))
+    lookup = asyncio.run(_load_transaction(coordinator, transaction_id))
+    if lookup.detail is None:
+        if saga_show.print_if_exists(coordinator, transaction_id, as_json=as_json):
+            return EXIT_FOUND
+        report_not_found(transaction_id, lookup.status, as_json=as_json)
+        report_unreachable(lookup.snapshot)
+        return EXIT_NOT_FOUND
     if as_json:
-        print_json(_as_plain(lookup.shown, lookup.picture))
+        print_json(_to_json(lookup.detail, lookup.snapshot))
     else:
-        _show(lookup.shown, results())
-    tell_unreachable(lookup.picture)
-    return EXIT_SHOWN
+        _print_transaction(lookup.detail, stdout_console())
+    report_unreachable(lookup.snapshot)
+    return EXIT_FOUND
 
 
-def tell_none(transaction: TransactionId, status: Status | None, *, as_json: bool) -> None:
+def report_not_found(transaction: TransactionId, status: Status | None, *, as_json: bool) -> None:
     """Report that the transaction does not exist, with the possible reasons."""
-    reason = why_none(status)
+    reason = explain_missing(status)
     if as_json:
-        print_json({"transaction": transaction, "why": reason, "exit_code": EXIT_NO_SUCH})
-    tell(f"no transaction {transaction}: {reason}")
+        print_json({"transaction": transaction, "why": reason, "exit_code": EXIT_NOT_FOUND})
+    notify(f"no transaction {transaction}: {reason}")
 
 
-async def _look(coordinator: Coordinator, transaction: TransactionId) -> Examined:
+async def _load_transaction(
+    coordinator: Coordinator, transaction: TransactionId
+) -> TransactionLookup:
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        return await examine(coordinator, transaction)
+        return await describe_transaction(coordinator, transaction)
     finally:
         await coordinator.close()
 
 
-def _show(detail: Shown, console: Console) -> None:
+def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     view = detail.view
     fields = {
         "transaction": view.transaction,
-        "started": f"{shown_age(view.age_seconds)} ago",
+        "started": f"{format_age(view.age_seconds)} ago",
         "state": f"{view.state}, {view.phase}",
-        "owner": shown_owner(view).removeprefix("owner "),
+        "owner": format_owner(view).removeprefix("owner "),
         "decision": detail.decision,
         **({"under locks": ", ".join(view.locks)} if view.locks else {}),
         "attachment": f"{detail.attachment_bytes} bytes",
@@ -84,15 +86,15 @@ def _show(detail: Shown, console: Console) -> None:
     }
     lines = [f"{name:13} {value}" for name, value in fields.items()]
     lines += [f"{'command':13} {command}" for command in detail.next.commands]
-    lines += [f"{'operator':13} {shown_word(decision)}" for decision in detail.words]
+    lines += [f"{'operator':13} {format_decision(decision)}" for decision in detail.words]
     for line in lines:
         console.print(line, soft_wrap=True)
-    _show_branches(detail.branches, console)
-    _show_details(detail, console)
-    _show_waiting(detail, console)
+    _print_branches(detail.branches, console)
+    _print_details(detail, console)
+    _print_blocked_sessions(detail, console)
 
 
-def _show_branches(branches: list[ShownBranch], console: Console) -> None:
+def _print_branches(branches: list[BranchDetail], console: Console) -> None:
     if not branches:
         return
     table = Table(box=box.SIMPLE, pad_edge=False)
@@ -106,7 +108,7 @@ def _show_branches(branches: list[ShownBranch], console: Console) -> None:
             console.print(f"{branch.participant}: {branch.evidence}", soft_wrap=True)
 
 
-def _show_details(detail: Shown, console: Console) -> None:
+def _print_details(detail: TransactionDetail, console: Console) -> None:
     for name, reason in detail.answers.told.unknown.items():
         console.print(f"{name} returned no details: {reason}", soft_wrap=True)
     for branch in detail.branches:
@@ -118,7 +120,7 @@ def _show_details(detail: Shown, console: Console) -> None:
         console.print(Group(*lines), soft_wrap=True)
 
 
-def _show_waiting(detail: Shown, console: Console) -> None:
+def _print_blocked_sessions(detail: TransactionDetail, console: Console) -> None:
     waiting = detail.answers.waiting
     for name, reason in waiting.unknown.items():
         console.print(f"{name} did not report its blocked sessions: {reason}", soft_wrap=True)
@@ -135,14 +137,14 @@ def _show_waiting(detail: Shown, console: Console) -> None:
         table.add_row(
             waiter.participant,
             str(waiter.session),
-            "?" if waiter.seconds is None else shown_age(waiter.seconds),
+            "?" if waiter.seconds is None else format_age(waiter.seconds),
             "the branch" if waiter.behind is None else str(waiter.behind),
             waiter.query or f"({waiter.note})",
         )
     console.print(table)
 
 
-def _as_plain(detail: Shown, snapshot: Picture) -> dict[str, object]:
+def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, object]:
     """Return the fields of `list --json` plus the details. `next` is text; its parts follow it."""
     return detail.view.as_plain() | {
         "decision": detail.decision,

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-ENDS = (signal.SIGINT, signal.SIGTERM)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 @contextmanager
@@ -15,12 +15,12 @@ def until_signal() -> Iterator[None]:
     """Cancel the current task on Ctrl-C or SIGTERM, and exit the block without an error."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    for number in ENDS:
+    for number in STOP_SIGNALS:
         loop.add_signal_handler(number, task.cancel)
     try:
         yield
     except asyncio.CancelledError:
         pass
     finally:
-        for number in ENDS:
+        for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)

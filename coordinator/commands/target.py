@@ -9,35 +9,35 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.config import Serve, load_serve
+from syncpoint.coordinator.config import ServerConfig, load_serve
 from syncpoint.coordinator.config import load as read_file
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log import file_of
+from syncpoint.coordinator.log import get_log_file
 
 DEFAULT_FILE = Path("syncpoint.toml")
 
 
-def load(config: Path | None, application: str | None) -> Coordinator:
+def load_coordinator(config: Path | None, application: str | None) -> Coordinator:
     """Return the unopened coordinator, for commands that do not need the daemon's settings."""
     if application is not None and config is not None:
         raise ConfigurationError("both --app and a configuration file are named: give one of them")
     return load_for_serving(config, application)[0]
 
 
-def load_used(config: Path | None, application: str | None) -> Coordinator:
+def load_with_existing_log(config: Path | None, application: str | None) -> Coordinator:
     """Return the unopened coordinator, for commands that report on the contents of its log.
 
     Raises:
         ConfigurationError: The log is a missing file. A new, empty log would wrongly suggest that
             nothing is in doubt.
     """
-    return require_log(load(config, application))
+    return require_log(load_coordinator(config, application))
 
 
 def require_log(coordinator: Coordinator) -> Coordinator:
     """Return the coordinator, or raise `ConfigurationError` if its log is a missing file."""
-    file = file_of(coordinator.log_url)
+    file = get_log_file(coordinator.log_url)
     if file is not None and not file.exists():
         raise ConfigurationError(
             f"there is no decision log at {file}, which the setting `log` names: correct that, or "
@@ -46,7 +46,9 @@ def require_log(coordinator: Coordinator) -> Coordinator:
     return coordinator
 
 
-def load_for_serving(config: Path | None, application: str | None) -> tuple[Coordinator, Serve]:
+def load_for_serving(
+    config: Path | None, application: str | None
+) -> tuple[Coordinator, ServerConfig]:
     """Return the unopened coordinator and the daemon's settings.
 
     Args:
@@ -59,11 +61,13 @@ def load_for_serving(config: Path | None, application: str | None) -> tuple[Coor
     """
     if application is None:
         parsed = read_file(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
-        return _located(Coordinator.from_config(parsed), parsed.serve, parsed.path.parent)
+        return _with_state_directory(
+            Coordinator.from_config(parsed), parsed.serve, parsed.path.parent
+        )
     module_name, colon, attribute = application.partition(":")
     if not (module_name and colon and attribute):
         raise ConfigurationError(f"--app {application}: write it as shop.db:coordinator")
-    target = _import(application, module_name)
+    target = _import_application(application, module_name)
     for part in attribute.split("."):
         if not hasattr(target, part):
             raise ConfigurationError(
@@ -75,21 +79,23 @@ def load_for_serving(config: Path | None, application: str | None) -> tuple[Coor
         raise ConfigurationError(
             f"--app {application} is a {type(target).__name__}: name a Coordinator object"
         )
-    return _located(target, Serve() if config is None else load_serve(config), Path())
+    return _with_state_directory(
+        target, ServerConfig() if config is None else load_serve(config), Path()
+    )
 
 
-def _located(
-    coordinator: Coordinator, serve: Serve, config_directory: Path
-) -> tuple[Coordinator, Serve]:
+def _with_state_directory(
+    coordinator: Coordinator, serve: ServerConfig, config_directory: Path
+) -> tuple[Coordinator, ServerConfig]:
     """Set the default directory for tokens and the audit log: next to the log, if it is a file."""
     if serve.folder:
         return coordinator, serve
-    file = file_of(coordinator.log_url)
+    file = get_log_file(coordinator.log_url)
     directory = config_directory / "syncpoint.access" if file is None else f"{file}.access"
     return coordinator, msgspec.structs.replace(serve, folder=str(directory))
 
 
-def _import(application: str, module_name: str) -> object:
+def _import_application(application: str, module_name: str) -> object:
     cwd = str(Path.cwd())
     if cwd not in sys.path:
         sys.path.insert(0, cwd)

@@ -7,30 +7,30 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from syncpoint.coordinator.runtime.logs import Format, log_event
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.runtime.logs import LogFormat, log_event
+from syncpoint.coordinator.texts import escape_text
 
 logger = logging.getLogger("syncpoint.commands")
 
-_form: Format = "text"
+_message_format: LogFormat = "text"
 
 
-def speak(log_format: Format) -> None:
+def set_message_format(log_format: LogFormat) -> None:
     """Set the format of `notify`, to match the format of the logs."""
-    global _form
-    _form = log_format
+    global _message_format
+    _message_format = log_format
 
 
-def tell(text: str, level: int = logging.ERROR) -> None:
+def notify(text: str, level: int = logging.ERROR) -> None:
     """Print a one-line message on stderr. `level` is used only in the JSON format."""
-    if _form == "json":
+    if _message_format == "json":
         log_event(logger, level, "told", "%s", text)
     else:
-        print(f"syncpoint: {visible(text)}", file=sys.stderr, flush=True)
+        print(f"syncpoint: {escape_text(text)}", file=sys.stderr, flush=True)
 
 
 @contextmanager
-def said_once() -> Iterator[None]:
+def deduplicate_warnings() -> Iterator[None]:
     """Suppress repeated warnings; a coordinator's own deduplication resets when it is reopened."""
     logged: set[str] = set()
 

@@ -7,7 +7,7 @@ import os
 import socket
 
 
-def person() -> str:
+def operator_name() -> str:
     """Return the current user as user@host."""
     try:
         user = getpass.getuser()

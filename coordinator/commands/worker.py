@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.commands.options import Application, ConfigFile
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -25,10 +25,10 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
 
     Exits 0 after a clean stop.
     """
-    from syncpoint.coordinator.commands.target import load
+    from syncpoint.coordinator.commands.target import load_coordinator
     from syncpoint.saga import Sagas
 
-    coordinator = load(config, application)
+    coordinator = load_coordinator(config, application)
     registries = [
         companion.functions for companion in coordinator.companions if isinstance(companion, Sagas)
     ]
@@ -38,15 +38,15 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
             "no saga is defined on this coordinator: name it in a module that imports them all, "
             "--app shop.orders:coordinator for instance"
         )
-    asyncio.run(_work(coordinator, names))
+    asyncio.run(_run_worker(coordinator, names))
     return EXIT_STOPPED
 
 
-async def _work(coordinator: Coordinator, names: list[str]) -> None:
+async def _run_worker(coordinator: Coordinator, names: list[str]) -> None:
     from syncpoint.coordinator.commands.signals import until_signal
 
     with until_signal():
         async with coordinator:
             message = f"this worker runs the sagas {', '.join(names)}; Ctrl-C stops it"
-            tell(message, logging.INFO)
+            notify(message, logging.INFO)
             await asyncio.Event().wait()

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import h11
 
-from syncpoint.coordinator.consul.place import ConsulPlace
+from syncpoint.coordinator.consul.place import ConsulURL
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.stores.place import host_and_port
+from syncpoint.coordinator.stores.place import split_endpoint
 from syncpoint.coordinator.stores.security import explain_tls_error, is_misconfigured, tls_context
 
 MAX_CONNECTIONS = 16
@@ -26,7 +26,7 @@ _SILENT_SECONDS = 0.5
 """A shorter wait says more about the caller's deadline than about the agent."""
 
 
-class Response(NamedTuple):
+class ConsulResponse(NamedTuple):
     """An HTTP response, with lower-case header names, and the agent that sent it."""
 
     agent: str
@@ -35,7 +35,7 @@ class Response(NamedTuple):
     body: bytes
 
 
-class _Connection:
+class _AgentConnection:
     """One keep-alive connection, which carries one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, transport: asyncio.Transport) -> None:
@@ -45,12 +45,12 @@ class _Connection:
         self.used_at = 0.0
 
     @classmethod
-    async def open(cls, endpoint: str, tls: ssl.SSLContext | None) -> _Connection:
+    async def open(cls, endpoint: str, tls: ssl.SSLContext | None) -> _AgentConnection:
         # No StreamWriter: its finalizer, run in a forked child, would remove the socket from the
         # epoll instance that the child shares with its parent.
         reader = asyncio.StreamReader()
         transport, _ = await asyncio.get_running_loop().create_connection(
-            lambda: asyncio.StreamReaderProtocol(reader), *host_and_port(endpoint), ssl=tls
+            lambda: asyncio.StreamReaderProtocol(reader), *split_endpoint(endpoint), ssl=tls
         )
         return cls(reader, transport)
 
@@ -59,7 +59,7 @@ class _Connection:
         is_closed = self._reader.at_eof() or self._transport.is_closing()
         return self._http.our_state is h11.IDLE and not is_closed
 
-    async def exchange(self, agent: str, request: h11.Request, body: bytes) -> Response:
+    async def round_trip(self, agent: str, request: h11.Request, body: bytes) -> ConsulResponse:
         events = request, h11.Data(body), h11.EndOfMessage()
         self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
         status, headers, chunks = 0, dict[bytes, bytes](), list[bytes]()
@@ -75,7 +75,7 @@ class _Connection:
                 self._http.receive_data(data)
         if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
             self._http.start_next_cycle()
-        return Response(agent, status, headers, b"".join(chunks))
+        return ConsulResponse(agent, status, headers, b"".join(chunks))
 
     def abort(self) -> None:
         self._transport.abort()
@@ -86,12 +86,12 @@ class _Agent:
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
-        self.idle: deque[_Connection] = deque()
-        self.busy: set[_Connection] = set()
+        self.idle: deque[_AgentConnection] = deque()
+        self.busy: set[_AgentConnection] = set()
         self.unanswered_since: float | None = None
         self.is_misconfigured = False
 
-    def take_idle(self, now: float) -> _Connection | None:
+    def take_idle(self, now: float) -> _AgentConnection | None:
         """Return the connection that was used last, and close those that are not needed."""
         while self.idle and now - self.idle[0].used_at > _IDLE_SECONDS:
             self.idle.popleft().abort()
@@ -108,13 +108,13 @@ class _Agent:
         self.unanswered_since = None
 
 
-class Agents:
+class AgentPool:
     """Sends requests to one agent until it fails, and then to the one that failed longest ago.
 
     Bound to the event loop on which it is first used.
     """
 
-    def __init__(self, url: ConsulPlace) -> None:
+    def __init__(self, url: ConsulURL) -> None:
         self._agents = [_Agent(endpoint) for endpoint in url.endpoints]
         self._tls = tls_context(url)
         self._token = (url.password or "").strip()
@@ -139,7 +139,9 @@ class Agents:
         if self._agents[0].endpoint == endpoint:
             self._agents.append(self._agents.pop(0))
 
-    async def request(self, method: str, target: str, body: bytes, seconds: float) -> Response:
+    async def request(
+        self, method: str, target: str, body: bytes, seconds: float
+    ) -> ConsulResponse:
         """Send one request, after waiting in order of arrival for a free connection.
 
         Raises:
@@ -159,7 +161,7 @@ class Agents:
                 ) from error
             reason = one_line(error) or f"no answer within {seconds:.3g} s"
             if isinstance(error, ssl.SSLError) and is_misconfigured(error):
-                agent.is_misconfigured, reason = True, explain_tls_error(ConsulPlace, error)
+                agent.is_misconfigured, reason = True, explain_tls_error(ConsulURL, error)
                 if all(other.is_misconfigured for other in self._agents):
                     message = f"TLS handshake with Consul at {agent.endpoint} failed: {reason}"
                     raise ConfigurationError(message) from error
@@ -167,7 +169,7 @@ class Agents:
                 f"Consul at {agent.endpoint} cannot be reached: {reason}"
             ) from error
 
-    async def _send(self, agent: _Agent, method: str, target: str, body: bytes) -> Response:
+    async def _send(self, agent: _Agent, method: str, target: str, body: bytes) -> ConsulResponse:
         headers = [(b"Host", agent.endpoint.encode()), (b"Content-Length", b"%d" % len(body))]
         if self._token:
             headers.append((b"X-Consul-Token", self._token.encode()))
@@ -177,17 +179,17 @@ class Agents:
         connection = agent.take_idle(self._loop.time())
         try:
             if connection is None and not self._is_closed:
-                connection = await _Connection.open(agent.endpoint, self._tls)
+                connection = await _AgentConnection.open(agent.endpoint, self._tls)
             if connection is None or self._is_closed:
                 raise LogUnavailable("Consul's client is not open")
             agent.busy.add(connection)
-            response = await connection.exchange(agent.endpoint, request, body)
+            response = await connection.round_trip(agent.endpoint, request, body)
         except BaseException as error:
             if connection is not None:
                 agent.busy.discard(connection)
                 connection.abort()
             if isinstance(error, asyncio.CancelledError):
-                self._leave_if_silent(agent)
+                self._demote_if_unresponsive(agent)
             else:
                 agent.unanswered_since = None
                 self.demote(agent.endpoint)
@@ -198,7 +200,7 @@ class Agents:
         agent.idle.append(connection)
         return response
 
-    def _leave_if_silent(self, agent: _Agent) -> None:
+    def _demote_if_unresponsive(self, agent: _Agent) -> None:
         """Demote an unresponsive agent, and close the connections that wait for it."""
         since = agent.unanswered_since
         is_silent = since is not None and self._loop.time() - since >= _SILENT_SECONDS

@@ -13,9 +13,9 @@ from contextlib import aclosing
 from itertools import groupby, islice
 from typing import Any
 
-from syncpoint.coordinator.consul.names import BUCKETS, Names
+from syncpoint.coordinator.consul.names import BUCKET_DIGITS, ConsulKeyCodec
 from syncpoint.coordinator.stores.ranges import SMALL_TABLE, choose_batch
-from syncpoint.coordinator.stores.snapshot import Range
+from syncpoint.coordinator.stores.snapshot import KeyRange
 
 _DIGITS = "0123456789abcdef"
 _SLICED = ("ending", "gone")
@@ -36,21 +36,21 @@ class BucketReader:
 
     def __init__(
         self,
-        names: Names,
+        names: ConsulKeyCodec,
         list_names: Callable[[str, float], Awaitable[list[str]]],
         read_trees: Callable[[Sequence[str], float], Awaitable[dict[str, Any]]],
     ) -> None:
         self._names = names
         self._list_names = list_names
         self._read_trees = read_trees
-        self._beginnings: dict[str, str] = {}
+        self._first_buckets: dict[str, str] = {}
         """For each large table, the bucket before which it was empty when last read."""
 
-    async def read(self, key_range: Range, limit: int, seconds: float) -> dict[str, Any]:
+    async def read(self, key_range: KeyRange, limit: int, seconds: float) -> dict[str, Any]:
         """Return the entries of a range by name: all, or as many as `limit` and one more."""
         table = self._names.table(key_range[0])
         table_path = f"{self._names.root}{table}/"
-        start, end = map(self._names.beginning, key_range)
+        start, end = map(self._names.encode_prefix, key_range)
         low = start.removeprefix(table_path).replace("/", "")
         high = end.removeprefix(table_path).replace("/", "") if end.startswith(table_path) else "~"
         slices = len(_DIGITS) if table in _SLICED else 1
@@ -70,7 +70,7 @@ class BucketReader:
                         [table_path + n for n in _merge(part)], seconds
                     )
                     for name in sorted(entries):
-                        if start <= name < end and self._names.is_ours(name):
+                        if start <= name < end and self._names.is_log_key(name):
                             selected[name] = entries[name]
                             if limit and len(selected) > limit:
                                 return selected
@@ -80,8 +80,8 @@ class BucketReader:
         self, table: str, low: str, high: str, seconds: float
     ) -> AsyncGenerator[list[str], None]:
         """Yield the buckets between two hexadecimal bounds in order, a listing at a time."""
-        table_path, size = f"{self._names.root}{table}/", BUCKETS[table]
-        position, first_bucket = low[:size], self._beginnings.get(table)
+        table_path, size = f"{self._names.root}{table}/", BUCKET_DIGITS[table]
+        position, first_bucket = low[:size], self._first_buckets.get(table)
         is_at_start = first_bucket is not None and position <= first_bucket
         if first_bucket is not None and is_at_start:
             first_bucket = first_bucket[: size - _WINDOWS[0]]
@@ -98,7 +98,7 @@ class BucketReader:
             buckets = await self._list(table_path, window, seconds)
             following = f"{int(window, 16) + 1:0{len(window)}x}".ljust(size, "0")
             if is_at_start:
-                self._beginnings[table] = window.ljust(size, "0") if buckets else following
+                self._first_buckets[table] = window.ljust(size, "0") if buckets else following
                 is_at_start = not buckets
             yield [name for name in buckets if position <= name <= high]
             if window == "f" * len(window):
@@ -107,9 +107,9 @@ class BucketReader:
         if position <= high:
             buckets = await self._list(table_path, "", seconds)
             if len(buckets) > SMALL_TABLE and re.fullmatch(f"[0-9a-f]{{{size}}}", buckets[0]):
-                self._beginnings[table] = buckets[0]
+                self._first_buckets[table] = buckets[0]
             else:
-                self._beginnings.pop(table, None)
+                self._first_buckets.pop(table, None)
             yield [name for name in buckets if position <= name <= high]
 
     async def _list(self, table_path: str, prefix: str, seconds: float) -> list[str]:

@@ -9,44 +9,54 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-_OF_IDS = ("record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting")
-BUCKETS = {**dict.fromkeys(_OF_IDS, 9), "ending": 11, "gone": 11}
+_ID_TABLES = (
+    "record",
+    "left",
+    "claimed",
+    "attempted",
+    "run",
+    "entry",
+    "going",
+    "ended",
+    "awaiting",
+)
+BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
 """Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
-_END = "."
+_TERMINATOR = "."
 
 
-class Names:
+class ConsulKeyCodec:
     """Converts the keys below one log prefix to Consul key names and back."""
 
     def __init__(self, prefix: str) -> None:
         self.root = f"{prefix}/"
         self._start = self.root.encode()
 
-    def name(self, key: bytes) -> str:
+    def encode(self, key: bytes) -> str:
         """Return the Consul name of a key."""
-        return self.beginning(key) + _END
+        return self.encode_prefix(key) + _TERMINATOR
 
-    def key(self, name: str) -> bytes:
+    def decode(self, name: str) -> bytes:
         """Return the key that has this Consul name."""
         table, _, rest = name.removeprefix(self.root).partition("/")
         if not rest:
-            return self._start + table.removesuffix(_END).encode()
-        digits = rest.removesuffix(_END).replace("/", "")
+            return self._start + table.removesuffix(_TERMINATOR).encode()
+        digits = rest.removesuffix(_TERMINATOR).replace("/", "")
         return self._start + table.encode() + b"/" + bytes.fromhex(digits)
 
-    def is_ours(self, name: str) -> bool:
+    def is_log_key(self, name: str) -> bool:
         """Return whether a Consul name is a valid encoding of a key."""
         rest = name.removeprefix(self.root).partition("/")[2]
-        digits = rest.removesuffix(_END).replace("/", "")
-        return name.endswith(_END) and (not rest or set(digits) <= set("0123456789abcdef"))
+        digits = rest.removesuffix(_TERMINATOR).replace("/", "")
+        return name.endswith(_TERMINATOR) and (not rest or set(digits) <= set("0123456789abcdef"))
 
-    def beginning(self, key: bytes) -> str:
+    def encode_prefix(self, key: bytes) -> str:
         """Return the name prefix shared by all keys that begin with `key`."""
         table, slash, name = key.removeprefix(self._start).partition(b"/")
         if not slash:
             return self.root + table.decode()
         digits = name.hex()
-        size = BUCKETS.get(table.decode(), len(digits))
+        size = BUCKET_DIGITS.get(table.decode(), len(digits))
         if len(digits) > size:
             digits = f"{digits[:size]}/{digits[size:]}"
         return f"{self.root}{table.decode()}/{digits}"
@@ -58,12 +68,12 @@ class Names:
     def spans_buckets(self, start: bytes, end: bytes) -> bool:
         """Return whether a range is in a table with buckets, and wider than one of them."""
         table = self.table(start)
-        width = len(self.of_range(start, end)) - len(f"{self.root}{table}/")
-        return table in BUCKETS and width <= BUCKETS[table]
+        width = len(self.common_prefix(start, end)) - len(f"{self.root}{table}/")
+        return table in BUCKET_DIGITS and width <= BUCKET_DIGITS[table]
 
-    def of_range(self, start: bytes, end: bytes) -> str:
+    def common_prefix(self, start: bytes, end: bytes) -> str:
         """Return a prefix of all names in a range. It may match other names too."""
         if not start.removeprefix(self._start) or not end.startswith(self._start):
             return self.root
-        char_pairs = zip(self.beginning(start), self.beginning(end), strict=False)
+        char_pairs = zip(self.encode_prefix(start), self.encode_prefix(end), strict=False)
         return "".join(char for char, _ in takewhile(lambda pair: pair[0] == pair[1], char_pairs))

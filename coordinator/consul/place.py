@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 from urllib.parse import unquote
 
-from syncpoint.coordinator.stores.place import Place
+from syncpoint.coordinator.stores.place import StoreURL
 
 
-class ConsulPlace(Place, frozen=True):
+class ConsulURL(StoreURL, frozen=True):
     """`consul://any:TOKEN@a:8500,b:8500/prefix`; `consuls://` with TLS.
 
     The password is an ACL token. The user name is ignored and may be omitted.
@@ -19,11 +19,11 @@ class ConsulPlace(Place, frozen=True):
     port: ClassVar[int] = 8500
 
     @classmethod
-    def _credentials(cls, authority: str) -> tuple[str | None, str | None]:
+    def _parse_credentials(cls, authority: str) -> tuple[str | None, str | None]:
         userinfo = authority.rpartition("@")[0]
         user, colon, token = userinfo.partition(":")
         return user or None, unquote(token if colon else user) or None
 
     @classmethod
-    def _prefix(cls, path: str) -> str:
-        return super()._prefix(path.strip())
+    def _parse_prefix(cls, path: str) -> str:
+        return super()._parse_prefix(path.strip())

@@ -11,22 +11,22 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.downloads import patiently
+from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.extras import to_install
-from syncpoint.coordinator.runtime.files import one_at_a_time, tell_progress
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.runtime.files import exclusive_file_lock, print_progress
 
 CHANNEL = "conda-forge"
 
 
-def installed(package: str, release: str, cache: Path) -> Path:
+def ensure_installed(package: str, release: str, cache: Path) -> Path:
     """Return the installation prefix of the newest version that begins with `release`.
 
     The package and its dependencies are installed below `cache` on first use, and never updated.
     Raises `ConfigurationError` with the reason if that fails.
     """
     target = cache / f"{package}-{release}"
-    with one_at_a_time(cache / f"{target.name}.lock"):
+    with exclusive_file_lock(cache / f"{target.name}.lock"):
         if not target.exists():
             _install(package, release, target)
     return target
@@ -45,10 +45,10 @@ def _install(package: str, release: str, target: Path) -> None:
             (staging / "programs").rename(target)
 
     try:
-        patiently(install)
+        retry_download(install)
     except ImportError as error:
         raise ConfigurationError(
-            f"the package py-rattler is missing: {to_install('demo')}"
+            f"the package py-rattler is missing: {install_command('demo')}"
         ) from error
     except Exception as error:
         raise ConfigurationError(
@@ -63,7 +63,7 @@ async def _download(package: str, release: str, staging: Path, target: Path) -> 
         [CHANNEL], [f"{package}={release}"], virtual_packages=VirtualPackage.detect()
     )
     megabytes = sum(record.size or 0 for record in records) // 1_000_000
-    tell_progress(f"downloading {package} {release} from {CHANNEL}, {megabytes} MB, once")
+    print_progress(f"downloading {package} {release} from {CHANNEL}, {megabytes} MB, once")
     await install(
         records,
         target_prefix=staging / "programs",

@@ -12,9 +12,9 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.downloads import patiently
+from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import tell_progress
+from syncpoint.coordinator.runtime.files import print_progress
 
 
 def unpack(package: str, directory: Path) -> Path:
@@ -25,7 +25,7 @@ def unpack(package: str, directory: Path) -> Path:
     """
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
         raise ConfigurationError("Debian's apt-get and dpkg-deb are not available")
-    tell_progress(f"downloading Debian's package {package}, once")
+    print_progress(f"downloading Debian's package {package}, once")
     packages, unpacked = [package], directory / "unpacked"
     for name in packages:  # the list grows during the loop
         archive = _download(name, directory)
@@ -55,12 +55,12 @@ def _download(package: str, directory: Path) -> Path:
     try:
         run(directory, "apt-get", "download", package)
     except ConfigurationError:
-        patiently(lambda: _download_by_new_lists(package, directory))
+        retry_download(lambda: _download_with_fresh_lists(package, directory))
     (archive,) = directory.glob(f"{package}_*.deb")
     return archive
 
 
-def _download_by_new_lists(package: str, directory: Path) -> None:
+def _download_with_fresh_lists(package: str, directory: Path) -> None:
     lists, cache = directory / "lists", directory / "cache"
     for path in (lists / "partial", cache / "archives" / "partial"):
         path.mkdir(parents=True, exist_ok=True)

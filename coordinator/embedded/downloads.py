@@ -7,25 +7,27 @@ from time import sleep
 from typing import TypeVar
 
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.runtime.files import tell_progress
+from syncpoint.coordinator.runtime.files import print_progress
 
-PAUSES = (1.0, 2.0, 4.0)
+RETRY_DELAYS = (1.0, 2.0, 4.0)
 """Seconds to wait before each retry."""
 
 _T = TypeVar("_T")
 
 
-def patiently(download: Callable[[], _T]) -> _T:
+def retry_download(download: Callable[[], _T]) -> _T:
     """Call `download`, retrying after each of `RETRY_DELAYS`. The last error propagates.
 
     An `ImportError` is raised immediately, because waiting does not install a missing package.
     """
-    for delay in PAUSES:
+    for delay in RETRY_DELAYS:
         try:
             return download()
         except ImportError:
             raise
         except Exception as error:
-            tell_progress(f"a download failed and is tried again in {delay:g} s: {one_line(error)}")
+            print_progress(
+                f"a download failed and is tried again in {delay:g} s: {one_line(error)}"
+            )
             sleep(delay)
     return download()

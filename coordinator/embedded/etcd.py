@@ -16,18 +16,23 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.embedded.etcd_program import CURRENT, find_program
-from syncpoint.coordinator.embedded.server import START_SECONDS_MAX, Server, Servers, free_ports
+from syncpoint.coordinator.embedded.etcd_program import CURRENT, find_etcd
+from syncpoint.coordinator.embedded.server import (
+    MAX_START_SECONDS,
+    ClusterNode,
+    EmbeddedCluster,
+    free_ports,
+)
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 _POLL_SECONDS = 0.01
-_ANSWER_SECONDS_MAX = 2.0
+_REQUEST_SECONDS = 2.0
 
 QUICK = {"heartbeat-interval": "20", "election-timeout": "200"}
 """Settings with which a failed leader is replaced in tenths of a second instead of 1 to 2 s."""
 
 
-class Node(Server):
+class EtcdNode(ClusterNode):
     """One member of `EmbeddedEtcd`; `address` is its endpoint for clients."""
 
     peer_port = 0
@@ -36,12 +41,12 @@ class Node(Server):
     @property
     def is_leader(self) -> bool:
         """True if the node reports that it leads. One that was just partitioned may still do so."""
-        return "\netcd_server_is_leader 1\n" in self._ask("/metrics")
+        return "\netcd_server_is_leader 1\n" in self._http_get("/metrics")
 
     @property
-    def serves(self) -> bool:
+    def is_healthy(self) -> bool:
         """True if the node responds and has a quorum, even if its quota is exceeded."""
-        return '"health":"true"' in self._ask("/health?exclude=NOSPACE")
+        return '"health":"true"' in self._http_get("/health?exclude=NOSPACE")
 
     def complaint(self) -> str:
         """Return the node's last log record, or its first line of output if it logged none."""
@@ -49,13 +54,13 @@ class Node(Server):
         with suppress(IndexError, msgspec.DecodeError):
             record = msgspec.json.decode(records[-1])
             return one_line(f"{record.get('msg')}: {record.get('error', '')}")
-        with suppress(OSError), (self._folder / "log").open() as log:
+        with suppress(OSError), (self._directory / "log").open() as log:
             return one_line(log.readline())
         return "it wrote no log"
 
-    def _ask(self, path: str) -> str:
+    def _http_get(self, path: str) -> str:
         """Return the body of a GET request to the health port; empty if there is no response."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.health_port, _ANSWER_SECONDS_MAX)
+        connection = http.client.HTTPConnection("127.0.0.1", self.health_port, _REQUEST_SECONDS)
         with suppress(OSError, http.client.HTTPException):
             try:
                 connection.request("GET", path)
@@ -65,7 +70,7 @@ class Node(Server):
         return ""
 
 
-class EmbeddedEtcd(Servers[Node]):
+class EmbeddedEtcd(EmbeddedCluster[EtcdNode]):
     """An etcd cluster of `count` nodes. Methods block; from asyncio use `asyncio.to_thread`.
 
     `settings` are etcd options without their leading dashes, such as `QUICK` or
@@ -80,14 +85,14 @@ class EmbeddedEtcd(Servers[Node]):
         *,
         version: str = CURRENT,
     ) -> None:
-        super().__init__("etcd", [Node(self, number) for number in range(1, count + 1)])
+        super().__init__("etcd", [EtcdNode(self, number) for number in range(1, count + 1)])
         self.settings = dict(settings or {})
         self.version = version
         self._program: Path | None = None
 
-    def leader(self) -> Node:
+    def leader(self) -> EtcdNode:
         """Wait until there is a leader, and return it. Raises `ConfigurationError` on a timeout."""
-        deadline = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + MAX_START_SECONDS
         while time.monotonic() < deadline:
             leading = [node for node in self.each if node.is_running and node.is_leader]
             if len(leading) == 1:
@@ -110,15 +115,15 @@ class EmbeddedEtcd(Servers[Node]):
 
     def prepare(self) -> None:
         if self._program is None:
-            self._program = find_program(self.version)
+            self._program = find_etcd(self.version)
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         ports = free_ports(3 * len(self.each))
         for node in self.each:
             node.port, node.peer_port, node.health_port = ports.pop(), ports.pop(), ports.pop()
 
-    def _command(self, server: Node) -> Sequence[str]:
-        clients, peers = f"{self._scheme}://{server.address}", _peers(server)
+    def _command(self, server: EtcdNode) -> Sequence[str]:
+        clients, peers = f"{self._scheme}://{server.address}", _peer_url(server)
         options = {
             "name": str(server.number),
             "data-dir": "data",
@@ -127,7 +132,7 @@ class EmbeddedEtcd(Servers[Node]):
             "listen-peer-urls": peers,
             "initial-advertise-peer-urls": peers,
             "listen-metrics-urls": f"http://127.0.0.1:{server.health_port}",
-            "initial-cluster": ",".join(f"{node.number}={_peers(node)}" for node in self.each),
+            "initial-cluster": ",".join(f"{node.number}={_peer_url(node)}" for node in self.each),
             "initial-cluster-token": str(self[0].peer_port),
             "log-level": "warn",
             "logger": "zap",
@@ -135,16 +140,16 @@ class EmbeddedEtcd(Servers[Node]):
         }
         return [str(self._program), *(f"--{name}={value}" for name, value in options.items())]
 
-    def _wait_until_ready(self, servers: Sequence[Node], deadline: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[EtcdNode], deadline: float) -> None:
         for node in servers:
-            node.wait_until(partial(self._lets_in, node), deadline, "etcd node")
+            node.wait_until(partial(self._accepts_clients, node), deadline, "etcd node")
 
-    def _lets_in(self, node: Node) -> bool:
+    def _accepts_clients(self, node: EtcdNode) -> bool:
         """Return whether the node is healthy and clients can connect.
 
         etcd reports itself healthy before it reads its certificate, and exits if that fails.
         """
-        if not node.serves:
+        if not node.is_healthy:
             return False
         if self._scheme == "http":
             return True
@@ -152,12 +157,12 @@ class EmbeddedEtcd(Servers[Node]):
         unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
         with (
             suppress(OSError),
-            socket.create_connection(("127.0.0.1", node.port), _ANSWER_SECONDS_MAX) as connection,
+            socket.create_connection(("127.0.0.1", node.port), _REQUEST_SECONDS) as connection,
             unverified.wrap_socket(connection),
         ):
             return True
         return False
 
 
-def _peers(node: Node) -> str:
+def _peer_url(node: EtcdNode) -> str:
     return f"http://{node.host}:{node.peer_port}"

@@ -14,38 +14,38 @@ from collections.abc import Callable
 from pathlib import Path
 
 from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.downloads import patiently
+from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time, tell_progress
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
 
 CURRENT, OLD = "3.7", "3.4"
-VARIABLES = {CURRENT: "SYNCPOINT_ETCD", OLD: "SYNCPOINT_ETCD_3_4"}
+ENV_VARIABLES = {CURRENT: "SYNCPOINT_ETCD", OLD: "SYNCPOINT_ETCD_3_4"}
 _MODULE = "go.etcd.io/etcd/server/v3"
 _RELEASE = "3.7.3"
-_SERVER, _TOOL = "etcd-server", "etcd-client"
+_SERVER_PACKAGE, _CLIENT_PACKAGE = "etcd-server", "etcd-client"
 
 
-def find_program(version: str = CURRENT) -> Path:
+def find_etcd(version: str = CURRENT) -> Path:
     """Return the path of the etcd binary, building it first if necessary, which takes minutes.
 
     Raises `ConfigurationError` with the failed attempts and the possible fixes.
     """
-    variable = VARIABLES[version]
+    variable = ENV_VARIABLES[version]
     if configured := os.environ.get(variable):
         if not os.access(configured, os.X_OK) or not Path(configured).is_file():
             raise ConfigurationError(
                 f"{variable} is {configured!r}, which is no program: name etcd's"
             )
         return Path(configured)
-    cache = cache_folder()
+    cache = cache_directory()
     sources = [(f"etcd-{_RELEASE}", _build), ("etcd-debian", _unpack)]
     failures = []
-    with one_at_a_time(cache / "etcd.lock"):
+    with exclusive_file_lock(cache / "etcd.lock"):
         for name, make in sources if version == CURRENT else sources[1:]:
             target = cache / name
             try:
                 if not target.exists():
-                    _make(target, make)
+                    _install(target, make)
                 _check_version(target, version)
                 return target
             except (OSError, ConfigurationError) as error:
@@ -56,20 +56,20 @@ def find_program(version: str = CURRENT) -> Path:
     )
 
 
-def find_tool() -> Path:
+def find_etcdctl() -> Path:
     """Return the path of Debian's `etcdctl`, for snapshots, unpacking it first if necessary.
 
     Raises `ConfigurationError` if the package is unavailable.
     """
-    cache = cache_folder()
+    cache = cache_directory()
     target = cache / "etcdctl-debian"
-    with one_at_a_time(cache / "etcd.lock"):
+    with exclusive_file_lock(cache / "etcd.lock"):
         if not target.exists():
-            _make(target, lambda directory: _unpack(directory, _TOOL, "etcdctl"))
+            _install(target, lambda directory: _unpack(directory, _CLIENT_PACKAGE, "etcdctl"))
     return target
 
 
-def _make(target: Path, make: Callable[[Path], Path]) -> None:
+def _install(target: Path, make: Callable[[Path], Path]) -> None:
     """Produce the binary in a temporary directory, and rename it to `target` atomically."""
     with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as staging:
         program = make(Path(staging))
@@ -81,14 +81,14 @@ def _build(directory: Path) -> Path:
     """Build etcd from source, in an empty module because `go install` rejects etcd's own."""
     if shutil.which("go") is None:
         raise ConfigurationError("there is no program `go`")
-    tell_progress(f"building etcd {_RELEASE} with Go, once: this takes some minutes")
+    print_progress(f"building etcd {_RELEASE} with Go, once: this takes some minutes")
     _run(directory, "go", "mod", "init", "syncpoint/etcd")
-    patiently(lambda: _run(directory, "go", "get", "-tool", f"{_MODULE}@v{_RELEASE}"))
+    retry_download(lambda: _run(directory, "go", "get", "-tool", f"{_MODULE}@v{_RELEASE}"))
     _run(directory, "go", "build", "-trimpath", "-ldflags=-s -w", "-o", "program", _MODULE)
     return directory / "program"
 
 
-def _unpack(directory: Path, package: str = _SERVER, program: str = "etcd") -> Path:
+def _unpack(directory: Path, package: str = _SERVER_PACKAGE, program: str = "etcd") -> Path:
     """Unpack a Debian package, and return the path of a binary in it."""
     return debian.unpack(package, directory) / "usr" / "bin" / program
 

@@ -24,11 +24,11 @@ from typing import Any, Generic, Self, TypeVar
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
-START_SECONDS_MAX = 90.0
-STOP_SECONDS_MAX = 60.0
-_LAYOUTS_MAX = 3
+MAX_START_SECONDS = 90.0
+MAX_STOP_SECONDS = 60.0
+_MAX_START_ATTEMPTS = 3
 _POLL_SECONDS = 0.01
-_TAKEN = "address already in use"
+_PORT_IN_USE = "address already in use"
 LOG_TAIL_BYTES = 4000
 # Below the ephemeral port range. Otherwise a client that connects to a stopped server could be
 # assigned the server's port, and connect to itself.
@@ -53,7 +53,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-class Household:
+class ProcessGroup:
     """The directory of a group of servers, and the watchdog shell that cleans up after them.
 
     A temporary directory is created unless one is given. The watchdog runs as `user`, and stops the
@@ -65,13 +65,13 @@ class Household:
         name: str,
         directory: Path | None = None,
         *,
-        ending: str = "KILL",
+        stop_signal: str = "KILL",
         user: int | None = None,
     ) -> None:
-        self.folder = directory or Path(tempfile.mkdtemp(prefix=f"syncpoint-{name}-"))
+        self.directory = directory or Path(tempfile.mkdtemp(prefix=f"syncpoint-{name}-"))
         self._alive: set[int] = set()
         self._watchdog = subprocess.Popen(
-            ["/bin/sh", "-c", _WATCHDOG, "sh", str(self.folder), ending],
+            ["/bin/sh", "-c", _WATCHDOG, "sh", str(self.directory), stop_signal],
             stdin=subprocess.PIPE,
             cwd="/",
             start_new_session=True,
@@ -79,7 +79,7 @@ class Household:
             user=user,
         )
 
-    def note(self, process_id: int, *, alive: bool) -> None:
+    def track(self, process_id: int, *, alive: bool) -> None:
         """Add or remove a process that the watchdog kills if this process dies."""
         (self._alive.add if alive else self._alive.discard)(process_id)
         assert self._watchdog.stdin is not None
@@ -91,7 +91,7 @@ class Household:
         assert self._watchdog.stdin is not None
         self._watchdog.stdin.close()  # at end of input the watchdog deletes the directory and exits
         self._watchdog.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class Startable(ABC):
@@ -119,7 +119,7 @@ class Startable(ABC):
         self.close()
 
 
-class OneServer:
+class ServerProcess:
     """A restartable server process, with a directory that holds its data and its log."""
 
     port = 0
@@ -140,27 +140,27 @@ class OneServer:
         return f"{self.host}:{self.port}"
 
     @property
-    def _folder(self) -> Path:
+    def _directory(self) -> Path:
         raise NotImplementedError
 
     def log_tail(self) -> str:
         """Return the end of the server's output since its last start, for error messages."""
-        with suppress(OSError), (self._folder / "log").open("rb") as log:
+        with suppress(OSError), (self._directory / "log").open("rb") as log:
             log.seek(0, os.SEEK_END)
             log.seek(max(0, log.tell() - LOG_TAIL_BYTES))
             return log.read().decode(errors="replace").strip() or "(its log is empty)"
         return "(it wrote no log)"
 
 
-class Server(OneServer):
+class ClusterNode(ServerProcess):
     """One server of an `EmbeddedCluster`. Methods block.
 
     Data and ports are kept across `stop`, `kill` and another `start`.
     """
 
-    def __init__(self, cluster: Servers[Any], number: int) -> None:
+    def __init__(self, cluster: EmbeddedCluster[Any], number: int) -> None:
         self.number = number
-        self._all = cluster
+        self._cluster = cluster
 
     def start(self) -> Self:
         """Start the server unless it is running, and wait until it is ready.
@@ -168,7 +168,7 @@ class Server(OneServer):
         Raises `ConfigurationError` with the end of its log if it fails to start, or if too few
         other nodes are running for a quorum.
         """
-        self._all._start([self])
+        self._cluster._start([self])
         return self
 
     def stop(self) -> bool:
@@ -176,7 +176,7 @@ class Server(OneServer):
 
         Returns whether SIGTERM was enough.
         """
-        self._ask_to_stop()
+        self._terminate()
         return self._wait()
 
     def kill(self) -> None:
@@ -218,7 +218,7 @@ class Server(OneServer):
                 raise ConfigurationError(f"{what} {self.number} ended: {self.complaint()}")
             if time.monotonic() > give_up:
                 raise ConfigurationError(
-                    f"{what} {self.number} does not serve after {START_SECONDS_MAX:.0f} s; it "
+                    f"{what} {self.number} does not serve after {MAX_START_SECONDS:.0f} s; it "
                     f"takes a majority of the cluster: {self.complaint()}"
                 )
             time.sleep(_POLL_SECONDS)
@@ -228,26 +228,26 @@ class Server(OneServer):
         return f"<{type(self).__name__} {self.number} {self.address} {state}>"
 
     @property
-    def _folder(self) -> Path:
-        return self._all._household.folder / str(self.number)
+    def _directory(self) -> Path:
+        return self._cluster._process_group.directory / str(self.number)
 
     def _run(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start a command in the server's directory. Its output replaces the log."""
-        with (self._folder / "log").open("wb") as log:
+        with (self._directory / "log").open("wb") as log:
             return subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=self._folder,
+                cwd=self._directory,
                 start_new_session=True,
             )
 
     def _launch(self, command: Sequence[str]) -> None:
         self._process = self._run(command)
-        self._all._household.note(self._process.pid, alive=True)
+        self._cluster._process_group.track(self._process.pid, alive=True)
 
-    def _ask_to_stop(self) -> None:
+    def _terminate(self) -> None:
         """Send SIGTERM, and SIGCONT in case the server is paused."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
@@ -262,29 +262,29 @@ class Server(OneServer):
             return True
         in_time = True
         try:
-            self._process.wait(STOP_SECONDS_MAX)
+            self._process.wait(MAX_STOP_SECONDS)
         except subprocess.TimeoutExpired:
             in_time = False
             self._process.kill()
             self._process.wait()
-        self._all._household.note(self._process.pid, alive=False)
+        self._cluster._process_group.track(self._process.pid, alive=False)
         self._process = None
         return in_time
 
 
-_Server = TypeVar("_Server", bound=Server)
+_Node = TypeVar("_Node", bound=ClusterNode)
 
 
-class Servers(Startable, Generic[_Server]):
+class EmbeddedCluster(Startable, Generic[_Node]):
     """A group of one or more local servers. Methods block; from asyncio use `asyncio.to_thread`.
 
     `name` becomes part of the directory name. Subclasses supply the program.
     """
 
-    def __init__(self, name: str, nodes: Sequence[_Server]) -> None:
+    def __init__(self, name: str, nodes: Sequence[_Node]) -> None:
         self.each = tuple(nodes)
         self._name = name
-        self._home: Household | None = None
+        self._group: ProcessGroup | None = None
 
     def start(self) -> Self:
         """Create the cluster if necessary, start all stopped servers, and wait until they are
@@ -294,19 +294,19 @@ class Servers(Startable, Generic[_Server]):
         if that server fails to start.
         """
         self.prepare()
-        for retries in reversed(range(_LAYOUTS_MAX)):
-            is_new = self._home is None
+        for retries in reversed(range(_MAX_START_ATTEMPTS)):
+            is_new = self._group is None
             if is_new:
-                self._home = Household(self._name)
+                self._group = ProcessGroup(self._name)
                 for server in self.each:
-                    server._folder.mkdir()
-                self._lay_out()
+                    server._directory.mkdir()
+                self._configure()
             try:
                 self._start(self.each)
                 return self
             except ConfigurationError as error:
                 # Another process took a port between the search and the start.
-                if not (is_new and retries and _TAKEN in str(error).lower()):
+                if not (is_new and retries and _PORT_IN_USE in str(error).lower()):
                     raise
                 self.close()
         raise AssertionError("the last attempt returns or raises")
@@ -314,7 +314,7 @@ class Servers(Startable, Generic[_Server]):
     def stop(self) -> None:
         """Stop all servers concurrently, as `ClusterNode.stop` does."""
         for server in self.each:
-            server._ask_to_stop()
+            server._terminate()
         for server in self.each:
             server._wait()
 
@@ -343,35 +343,35 @@ class Servers(Startable, Generic[_Server]):
     def close(self) -> None:
         """Kill all servers and delete their data."""
         self.kill()
-        if self._home is not None:
-            self._home.close()
-            self._home = None
+        if self._group is not None:
+            self._group.close()
+            self._group = None
 
     @property
     def is_running(self) -> bool:
         return all(server.is_running for server in self.each)
 
-    def __getitem__(self, index: int) -> _Server:
+    def __getitem__(self, index: int) -> _Node:
         return self.each[index]
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(map(repr, self.each))}>"
 
     @property
-    def _household(self) -> Household:
-        assert self._home is not None
-        return self._home
+    def _process_group(self) -> ProcessGroup:
+        assert self._group is not None
+        return self._group
 
-    def _start(self, servers: Sequence[_Server]) -> None:
+    def _start(self, servers: Sequence[_Node]) -> None:
         """Launch those of `servers` that are stopped, and wait until all are ready."""
-        if self._home is None:
+        if self._group is None:
             raise ConfigurationError("these servers do not exist: start the whole cluster first")
         stopped = [server for server in servers if not server.is_running]
         for server in stopped:
             server._wait()
             server._launch(self._command(server))
         try:
-            self._wait_until_ready(servers, time.monotonic() + START_SECONDS_MAX)
+            self._wait_until_ready(servers, time.monotonic() + MAX_START_SECONDS)
         except BaseException:
             for server in stopped:
                 server.kill()
@@ -382,13 +382,13 @@ class Servers(Startable, Generic[_Server]):
         """Find or build the program, which may take minutes once. `start` calls this too."""
 
     @abstractmethod
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         """Assign ports and settings to all servers, whose directories are new and empty."""
 
     @abstractmethod
-    def _command(self, server: _Server) -> Sequence[str]:
+    def _command(self, server: _Node) -> Sequence[str]:
         """Return the command line of a server, which runs in its own directory."""
 
     @abstractmethod
-    def _wait_until_ready(self, servers: Sequence[_Server], deadline: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[_Node], deadline: float) -> None:
         """Wait until the servers are ready. Raises `ConfigurationError` at `deadline`."""

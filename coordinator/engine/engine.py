@@ -23,10 +23,10 @@ from syncpoint.coordinator import tracing
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine import transaction_log
 from syncpoint.coordinator.engine.checked_clock import CheckedClock
-from syncpoint.coordinator.engine.driver import Driver, Surroundings
-from syncpoint.coordinator.engine.gate import Gate
-from syncpoint.coordinator.engine.measures import Measures
-from syncpoint.coordinator.engine.sweep import Case
+from syncpoint.coordinator.engine.driver import DriverContext, TransactionDriver
+from syncpoint.coordinator.engine.gate import ConcurrencyLimiter
+from syncpoint.coordinator.engine.measures import CoordinatorStats
+from syncpoint.coordinator.engine.sweep import RecoveryCase
 from syncpoint.coordinator.engine.unlisted import UnlistedParticipant
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -36,9 +36,14 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.events import AbortRequested, Published
-from syncpoint.coordinator.log.base import CarriedLog, Log, LogIdentity, Mark, Stands
+from syncpoint.coordinator.log.base import ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
 from syncpoint.coordinator.log.lowered_horizon import tag_id
-from syncpoint.coordinator.members.base import Beat, DrainOrder, InFlight, Members
+from syncpoint.coordinator.members.base import (
+    DrainOrder,
+    Heartbeat,
+    InFlightTransaction,
+    Membership,
+)
 from syncpoint.coordinator.model import (
     BranchId,
     Claim,
@@ -49,32 +54,37 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
-from syncpoint.coordinator.participant import Bounded, Carrier, Participant, Prompt
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.participant import (
+    ConcurrencyBounded,
+    FastPathParticipant,
+    LoggingLastResource,
+    Participant,
+)
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.logs import log_event, log_transaction, retry_level
 from syncpoint.coordinator.runtime.payloads import Payloads
-from syncpoint.coordinator.runtime.retry import Patience
+from syncpoint.coordinator.runtime.retry import RetryMode
 
 logger = logging.getLogger("syncpoint.engine")
 
-MARKS_INTERVAL_SECONDS = 0.2
-PUBLISHED_AFTER_SECONDS = 1.0
-GATE_MOST = 1000
+COMPLETION_FLUSH_SECONDS = 0.2
+PUBLISH_AFTER_SECONDS = 1.0
+DEFAULT_MAX_CONCURRENCY = 1000
 """The concurrency limit if no participant sets one."""
-UNRECORDED_MOST = 1000
-ASKED_AGAIN_SECONDS = 5.0
+MAX_UNRECORDED = 1000
+MEMBERSHIP_REFRESH_SECONDS = 5.0
 """How long the list of members is cached when no change is signaled."""
-AWAITED_MOST = 100
+MAX_REPORTED_LOCK_WAITS = 100
 """The maximum number of lock waits in a heartbeat."""
 
 
-def draw_member_id() -> MemberId:
+def generate_member_id() -> MemberId:
     """Generate a member id for one opening of a coordinator."""
     return MemberId(secrets.token_hex(8))
 
 
-def _draw_branch_ids() -> Iterator[BranchId]:
+def _generate_branch_ids() -> Iterator[BranchId]:
     """Yield random branch ids, fetching randomness in batches to save system calls."""
     while True:
         digits = os.urandom(8 * 64).hex()
@@ -87,19 +97,19 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
-UNANSWERED = LogUnavailable, ConfigurationError
+LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
 """The errors raised when the log does not respond or no longer accepts this process."""
 
 
-_goes_on: ContextVar[bool] = ContextVar("syncpoint_goes_on", default=False)
+_drain_exempt: ContextVar[bool] = ContextVar("syncpoint_goes_on", default=False)
 
 
-def go_on() -> None:
+def exempt_from_drain() -> None:
     """Let the calling task start transactions on a drained member, to finish earlier work."""
-    _goes_on.set(True)
+    _drain_exempt.set(True)
 
 
-class Duty:
+class DrainState:
     """The drain order that this member follows, and the orders that it has issued to others.
 
     An order is repeated in the issuer's heartbeats until the target acknowledges it in its own.
@@ -109,64 +119,66 @@ class Duty:
 
     def __init__(self, member: MemberId) -> None:
         self._member = member
-        self.obeys = DrainOrder()
-        self.given: dict[MemberId, DrainOrder] = {}
+        self.current_order = DrainOrder()
+        self.issued_orders: dict[MemberId, DrainOrder] = {}
 
-    def hear(self, alive: Mapping[MemberId, Beat]) -> bool:
+    def update(self, alive: Mapping[MemberId, Heartbeat]) -> bool:
         """Process the members' heartbeats. Return True if this member received a new order."""
-        self.given = {
+        self.issued_orders = {
             member: order
-            for member, order in self.given.items()
+            for member, order in self.issued_orders.items()
             if member in alive and alive[member].obeys.number < order.number
         }
-        orders = (heartbeat.orders.get(self._member, self.obeys) for heartbeat in alive.values())
-        latest = max(orders, key=lambda candidate: candidate.number, default=self.obeys)
-        if latest.number <= self.obeys.number:
+        orders = (
+            heartbeat.orders.get(self._member, self.current_order) for heartbeat in alive.values()
+        )
+        latest = max(orders, key=lambda candidate: candidate.number, default=self.current_order)
+        if latest.number <= self.current_order.number:
             return False
-        self.obeys = latest
+        self.current_order = latest
         return True
 
-    def refuse_new_work(self, operation: str) -> None:
+    def ensure_not_drained(self, operation: str) -> None:
         """Raise a retryable `TransactionAborted` naming `operation` if this member is drained."""
-        if self.obeys.drains and not _goes_on.get():
+        if self.current_order.drains and not _drain_exempt.get():
             raise TransactionAborted(
-                f"{operation} cannot begin here: {self.obeys.by} has drained this process "
-                f"({self.obeys.reason}); another one can run it",
+                f"{operation} cannot begin here: {self.current_order.by} has drained this process "
+                f"({self.current_order.reason}); another one can run it",
                 retryable=True,
             )
 
 
-class Without:
+class CircuitBreakerContext:
     """A `DriverContext` in which some participants are replaced by circuit breakers."""
 
-    def __init__(self, context: Surroundings, unlisted: Mapping[str, UnlistedParticipant]) -> None:
+    def __init__(self, context: DriverContext, unlisted: Mapping[str, UnlistedParticipant]) -> None:
         self.participants: Mapping[str, Any] = {**context.participants, **unlisted}
-        self.prompt: Mapping[str, Prompt] = {
+        self.fast_path: Mapping[str, FastPathParticipant] = {
             name: participant
-            for name, participant in context.prompt.items()
+            for name, participant in context.fast_path.items()
             if name not in unlisted
         }
-        self.carriers: Mapping[str, Carrier] = {}
+        self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.log = context.log
-        self.measures = context.measures
+        self.stats = context.stats
         self.retry_first = context.retry_first
         self.retry_most = context.retry_most
-        self.mark = context.mark
-        self.ended = context.ended
+        self.record_completion = context.record_completion
+        self.on_driver_done = context.on_driver_done
 
 
-class Engine:
+class TransactionEngine:
     """The running transactions of one open coordinator."""
 
     def __init__(
         self,
         log: Log,
         identity: LogIdentity,
-        members: Members,
+        members: Membership,
         member: MemberId,
         participants: Mapping[str, Participant],
         settings: Settings,
-        stats: Measures | None = None,
+        stats: CoordinatorStats | None = None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.log = log
@@ -174,36 +186,36 @@ class Engine:
         self.members = members
         self.member = member
         self.participants: Mapping[str, Participant] = {}
-        self.prompt: Mapping[str, Prompt] = {}
-        self.carriers: Mapping[str, Carrier] = {}
+        self.fast_path: Mapping[str, FastPathParticipant] = {}
+        self.logging_resources: Mapping[str, LoggingLastResource] = {}
         for participant in participants.values():
-            self.join(participant)
+            self.add_participant(participant)
         self.settings = settings
-        self.measures = stats or Measures()
+        self.stats = stats or CoordinatorStats()
         self.payloads = Payloads()
         self.retry_first = settings.retry_first
         self.retry_most = settings.retry_most
-        self.gate = Gate(settings.active_most, most=self._at_once())
-        self.members_seen = 1
-        self.known: Mapping[MemberId, Beat] = {}
+        self.limiter = ConcurrencyLimiter(settings.active_most, max_slots=self._max_concurrency())
+        self.member_count = 1
+        self.known_members: Mapping[MemberId, Heartbeat] = {}
         """The live members and their heartbeats, as last read."""
-        self._asked = float("-inf")
-        self.sweeps = False
+        self._members_read_at = float("-inf")
+        self.runs_recovery = False
         """True if this process runs periodic recovery sweeps."""
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
-        self.duty = Duty(member)
-        self.drivers: dict[TransactionId, Driver] = {}
-        self._answered: dict[TransactionId, tuple[float, float]] = {}
-        self._unrecorded: dict[TransactionId, Transaction] = {}
-        self.branch_ids = _draw_branch_ids()
-        self.newest = id_floor(identity.created_ms)
+        self.drain_state = DrainState(member)
+        self.drivers: dict[TransactionId, TransactionDriver] = {}
+        self._remote_prepared: dict[TransactionId, tuple[float, float]] = {}
+        self._unrecorded: dict[TransactionId, TransactionStateMachine] = {}
+        self.branch_ids = _generate_branch_ids()
+        self.newest_id = id_floor(identity.created_ms)
         self.horizon = id_floor(identity.created_ms)
         self.clock = CheckedClock(now_ms)
         self._latest_clock_ms = 0
-        self._marks: list[Mark] = []
-        self._is_marked = asyncio.Event()
-        self._beats = 0
+        self._completions: list[CompletionMark] = []
+        self._has_completions = asyncio.Event()
+        self._heartbeat_count = 0
         self._closing = False
         self.awaited_locks: dict[object, tuple[str, float]] = {}
         """For each task that waits for a lock, the lock's name and the wait's start in loop time.
@@ -211,33 +223,33 @@ class Engine:
         self.releasing: set[tuple[str, TransactionId]] = set()
         """The names and tickets of the locks whose release the log has not confirmed yet."""
         self._retries: set[asyncio.Task[None]] = set()
-        self._unheard: LogUnavailable | None = None
+        self._heartbeat_error: LogUnavailable | None = None
         """The error of the last heartbeat. Decisions would fail too, leaving branches prepared."""
         self._idle = asyncio.Event()
         self._background: list[asyncio.Task[None]] = []
 
-    def join(self, participant: Participant) -> None:
+    def add_participant(self, participant: Participant) -> None:
         """Make an open participant available to transactions."""
         self.participants = {**self.participants, participant.name: participant}
-        if isinstance(participant, Prompt):
-            self.prompt = {**self.prompt, participant.name: participant}
-        location = self.log.home if isinstance(self.log, CarriedLog) else None
+        if isinstance(participant, FastPathParticipant):
+            self.fast_path = {**self.fast_path, participant.name: participant}
+        location = self.log.home if isinstance(self.log, ColocatedLog) else None
         if (
             location
-            and isinstance(participant, Carrier)
+            and isinstance(participant, LoggingLastResource)
             and participant.identity == location.identity
         ):
-            self.carriers = {**self.carriers, participant.name: participant}
+            self.logging_resources = {**self.logging_resources, participant.name: participant}
 
     async def start(self) -> None:
         """Join the cluster, and start the heartbeat and completion tasks."""
-        await self.members.join(self.member, self._beat())
+        await self.members.join(self.member, self._build_heartbeat())
         # Read after joining, so that from here on our clock holds the horizon back.
-        self.horizon = (await self.log.read(self.newest)).horizon
+        self.horizon = (await self.log.read(self.newest_id)).horizon
         await self.refresh_clock()
         self._background = [
-            self.loop.create_task(self._keep_beating()),
-            self.loop.create_task(self._keep_marking()),
+            self.loop.create_task(self._heartbeat_loop()),
+            self.loop.create_task(self._completion_loop()),
         ]
 
     async def refresh_clock(self) -> None:
@@ -250,7 +262,7 @@ class Engine:
         for driver in list(self.drivers.values()):
             if driver.core.phase is Phase.ACTIVE:
                 reason = "the coordinator is closing"
-                driver.story.abort_requested(logging.INFO, reason)
+                driver.event_logger.abort_requested(logging.INFO, reason)
                 driver.post(AbortRequested(reason, retryable=True))
         await self._drain()
         tasks = [*self._background, *self._retries]
@@ -258,9 +270,9 @@ class Engine:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         try:
-            await self.write_marks()
+            await self.flush_completions()
             await self.members.leave()
-        except UNANSWERED as error:
+        except LOG_ACCESS_ERRORS as error:
             message = "closing before the last completion records are written: %s"
             log_event(logger, logging.WARNING, "marks-late", message, error, error=str(error))
 
@@ -278,12 +290,12 @@ class Engine:
                     message = "has not ended before closing; recovery will end it"
                     log_transaction(logger, logging.WARNING, driver.core.id, "left", message)
         for driver in list(self.drivers.values()):
-            self._count(driver)
+            self._record_stats(driver)
             driver.abandon()
 
     # Transactions.
 
-    def draw(self) -> TransactionId:
+    def generate_id(self) -> TransactionId:
         """Generate an id for a new transaction.
 
         Raises:
@@ -295,12 +307,12 @@ class Engine:
             raise TransactionError("the coordinator is closing: no transaction can begin")
         if self.log.full:
             raise LogFull(f"no transaction can begin: {self.log.full}")
-        if self._unheard is not None:
-            kind = LogFull if isinstance(self._unheard, LogFull) else LogUnavailable
-            raise kind(f"no transaction can begin: {self._unheard}")
+        if self._heartbeat_error is not None:
+            kind = LogFull if isinstance(self._heartbeat_error, LogFull) else LogUnavailable
+            raise kind(f"no transaction can begin: {self._heartbeat_error}")
         transaction = tag_id(TransactionId(str(uuid7())), self.identity.former_horizon_ms)
-        self._refuse_near_horizon(transaction)
-        self.newest = max(self.newest, transaction)
+        self._check_clock(transaction)
+        self.newest_id = max(self.newest_id, transaction)
         return transaction
 
     def begin(
@@ -308,21 +320,23 @@ class Engine:
         timeout: float,
         claims: tuple[Claim, ...] = (),
         transaction: TransactionId | None = None,
-    ) -> Driver:
+    ) -> TransactionDriver:
         """Start driving a transaction with a deadline `timeout` seconds from now.
 
         Unless a freshly generated id is given, this calls `generate_id` and raises its errors.
         """
-        transaction = transaction or self.draw()
+        transaction = transaction or self.generate_id()
         deadline = self.loop.time() + timeout
-        driver = Driver(self, Transaction(transaction, claims=claims), deadline=deadline)
+        driver = TransactionDriver(
+            self, TransactionStateMachine(transaction, claims=claims), deadline=deadline
+        )
         if transaction_log.logger.isEnabledFor(logging.DEBUG):
-            driver.tell_in_full(timeout, claims)
-        tracing.watch(driver)
+            driver.enable_debug_logging(timeout, claims)
+        tracing.trace_transaction(driver)
         self.drivers[transaction] = driver
         return driver
 
-    def _refuse_near_horizon(self, transaction: TransactionId) -> None:
+    def _check_clock(self, transaction: TransactionId) -> None:
         """Raise `LogUnavailable` if the id's timestamp is too close to the log's horizon."""
         # A horizon that has never moved is the log's creation time, which may be very recent.
         id_ms, horizon_ms = id_time_ms(transaction), id_time_ms(self.horizon)
@@ -331,23 +345,25 @@ class Engine:
         if id_ms < self._latest_clock_ms - margin_ms:
             # Heartbeats sent before the clock was set back may have raised the horizon.
             raise LogUnavailable(
-                f"this clock says {_shown(id_ms)}, but it has said "
-                f"{_shown(self._latest_clock_ms)} before: correct it and begin again"
+                f"this clock says {_format_time(id_ms)}, but it has said "
+                f"{_format_time(self._latest_clock_ms)} before: correct it and begin again"
             )
         if id_ms < horizon_ms + (margin_ms if moved else 0):
             raise LogUnavailable(
-                f"this clock says {_shown(id_ms)}, but the log has forgotten everything before "
-                f"{_shown(horizon_ms)}: one of the cluster's clocks is wrong; correct it and begin "
+                f"this clock says {_format_time(id_ms)}, but the log has forgotten "
+                "everything before "
+                f"{_format_time(horizon_ms)}: one of the cluster's clocks is wrong; "
+                "correct it and begin "
                 "again. If a clock was ahead, run `syncpoint log restored --clock-was-ahead`"
             )
 
-    def remember_unrecorded(self, core: Transaction) -> None:
+    def remember_unrecorded(self, core: TransactionStateMachine) -> None:
         """Remember a transaction whose id became known too late for its outcome to be recorded."""
         self._unrecorded[core.id] = core
-        if len(self._unrecorded) > UNRECORDED_MOST:
+        if len(self._unrecorded) > MAX_UNRECORDED:
             del self._unrecorded[next(iter(self._unrecorded))]
 
-    def unrecorded(self, transaction: TransactionId) -> Outcome | None:
+    def get_unrecorded_outcome(self, transaction: TransactionId) -> Outcome | None:
         """Return the locally known outcome of a transaction without a record, or None for others.
 
         The outcome is UNKNOWN during a one-phase commit, and after the database has lost track of
@@ -361,78 +377,81 @@ class Engine:
 
     async def recover(
         self,
-        case: Case,
+        case: RecoveryCase,
         unlisted: Mapping[str, UnlistedParticipant] | None = None,
         *,
         seconds: float | None = None,
-    ) -> Driver:
+    ) -> TransactionDriver:
         """Drive a transaction found by a sweep as far as is possible now.
 
         Requests to the participants in `unlisted` use their circuit breakers. After `seconds`
         (default: `timeout_max`) the call returns, and the driver continues in the background.
         """
-        core = Transaction.in_doubt(case.transaction, case.branches)
-        context = Without(self, unlisted) if unlisted else self
-        driver = Driver(context, core, patience=Patience.ONCE)
+        core = TransactionStateMachine.in_doubt(case.transaction, case.branches)
+        context = CircuitBreakerContext(self, unlisted) if unlisted else self
+        driver = TransactionDriver(context, core, retry_policy=RetryMode.ONCE)
         if case.record is not None:
-            driver.stands = Stands(case.record, ours=False)
+            driver.known_decision = Recorded(case.record, created=False)
         if transaction_log.logger.isEnabledFor(logging.DEBUG):
-            driver.tell_in_full()
+            driver.enable_debug_logging()
         self.drivers[case.transaction] = driver
         try:
             driver.post(AbortRequested("found by recovery"))
         except BaseException:
-            self.ended(driver)
+            self.on_driver_done(driver)
             raise
-        await driver.until_over(self.settings.timeout_max if seconds is None else seconds)
+        await driver.wait_done(self.settings.timeout_max if seconds is None else seconds)
         return driver
 
-    def answered(self, transaction: TransactionId, deadline: float) -> None:
+    def track_remote(self, transaction: TransactionId, deadline: float) -> None:
         """List another member's transaction in heartbeats, after preparing branches for it.
 
         This lasts until that member's own heartbeats list it, so that no sweep treats the branches
         as abandoned.
         """
-        publish_at = self.loop.time() + PUBLISHED_AFTER_SECONDS
-        self._answered[transaction] = publish_at + 2 * self.settings.beat_interval, deadline
+        publish_at = self.loop.time() + PUBLISH_AFTER_SECONDS
+        self._remote_prepared[transaction] = publish_at + 2 * self.settings.beat_interval, deadline
 
-    def told(self, transaction: TransactionId) -> None:
+    def untrack_remote(self, transaction: TransactionId) -> None:
         """Stop listing a transaction whose owner has reported its outcome."""
-        self._answered.pop(transaction, None)
+        self._remote_prepared.pop(transaction, None)
 
-    def _at_once(self) -> int:
+    def _max_concurrency(self) -> int:
         """Return the smallest participant limit, so admitted transactions never wait on a pool."""
         bounds = [
             participant.at_once
             for participant in self.participants.values()
-            if isinstance(participant, Bounded)
+            if isinstance(participant, ConcurrencyBounded)
         ]
-        return min(bounds, default=GATE_MOST)
+        return min(bounds, default=DEFAULT_MAX_CONCURRENCY)
 
-    def mark(self, mark: Mark) -> None:
-        if not self._marks:
-            self._is_marked.set()
-        self._marks.append(mark)
+    def record_completion(self, mark: CompletionMark) -> None:
+        if not self._completions:
+            self._has_completions.set()
+        self._completions.append(mark)
 
-    def ended(self, driver: Driver) -> None:
+    def on_driver_done(self, driver: TransactionDriver) -> None:
         if self.drivers.get(driver.core.id) is driver:
             del self.drivers[driver.core.id]
-            self._count(driver)
+            self._record_stats(driver)
         if not self.drivers:
             self._idle.set()
 
-    def _count(self, driver: Driver) -> None:
-        if driver.patience is Patience.FOR_EVER:
-            self.measures.ended[driver.outcome] += 1
-            self.measures.took.add(self.loop.time() - driver.born)
+    def _record_stats(self, driver: TransactionDriver) -> None:
+        if driver.retry_policy is RetryMode.FOREVER:
+            self.stats.ended[driver.outcome] += 1
+            self.stats.durations.add(self.loop.time() - driver.started_at)
         elif driver.core.phase is Phase.ENDED:  # otherwise the next sweep retries
-            self.measures.recovered[driver.outcome] += 1
+            self.stats.recovered[driver.outcome] += 1
 
-    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
+    async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Read the live members' heartbeats, and apply any drain order addressed to this member."""
-        self.known, self._asked = await self.members.alive(promptly=promptly), self.loop.time()
-        if self.duty.hear(self.known):
-            order = self.duty.obeys
+        self.known_members, self._members_read_at = (
+            await self.members.alive(promptly=promptly),
+            self.loop.time(),
+        )
+        if self.drain_state.update(self.known_members):
+            order = self.drain_state.current_order
             message = "%s, as ordered by %s: %s"
             arguments = (
                 "drained" if order.drains else "resumed",
@@ -441,20 +460,23 @@ class Engine:
             )
             fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
             log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
-        return self.known
+        return self.known_members
 
-    async def living(self) -> Collection[MemberId]:
+    async def live_member_ids(self) -> Collection[MemberId]:
         """Return the live members, from the cache unless it is stale or a change was signaled."""
-        if self.members.has_news() or self.loop.time() - self._asked > ASKED_AGAIN_SECONDS:
-            await self.alive(promptly=True)
-        return self.known.keys()
+        if (
+            self.members.has_changes()
+            or self.loop.time() - self._members_read_at > MEMBERSHIP_REFRESH_SECONDS
+        ):
+            await self.read_members(promptly=True)
+        return self.known_members.keys()
 
     # Background work.
 
     @property
     def is_heartbeat_failing(self) -> bool:
         """True from a failed heartbeat until the next successful one. No transaction can start."""
-        return self._unheard is not None
+        return self._heartbeat_error is not None
 
     def run_until_closed(self, work: Coroutine[object, None, None]) -> None:
         """Run `work` in a task that is cancelled when the engine stops."""
@@ -464,34 +486,37 @@ class Engine:
         if self._closing:
             task.cancel()
 
-    async def _keep_beating(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         failures = 0
         while True:
             await asyncio.sleep(self.settings.beat_interval)
-            self.gate.most = self._at_once()
+            self.limiter.max_slots = self._max_concurrency()
             try:
-                await self.members.beat(self._beat())
-                if not self.sweeps:  # sweeps refresh the members themselves
-                    await self.living()
-                self._unheard, failures = None, 0
-            except UNANSWERED as error:
+                await self.members.send_heartbeat(self._build_heartbeat())
+                if not self.runs_recovery:  # sweeps refresh the members themselves
+                    await self.live_member_ids()
+                self._heartbeat_error, failures = None, 0
+            except LOG_ACCESS_ERRORS as error:
                 if isinstance(error, ConfigurationError):
                     error = LogUnavailable(str(error))
-                self._unheard = error
+                self._heartbeat_error = error
                 failures += 1
                 message = "this process could not report that it is alive: %s"
                 log_event(
                     logger, retry_level(failures), "no-beat", message, error, error=str(error)
                 )
 
-    def _beat(self) -> Beat:
+    def _build_heartbeat(self) -> Heartbeat:
         now = self.loop.time()
         clock_ms = now_ms()
         self._latest_clock_ms = max(self._latest_clock_ms, clock_ms)
-        self._beats += 1
+        self._heartbeat_count += 1
         in_flight = []
         for driver in self.drivers.values():
-            if now - driver.born < PUBLISHED_AFTER_SECONDS or driver.core.phase is Phase.ONE_PHASE:
+            if (
+                now - driver.started_at < PUBLISH_AFTER_SECONDS
+                or driver.core.phase is Phase.ONE_PHASE
+            ):
                 continue
             if driver.core.private and not driver.core.decided:
                 # Anyone who can read the id may request an abort, so the commit must be recorded.
@@ -499,63 +524,69 @@ class Engine:
             branches = tuple(branch.participant for branch in driver.core.branches)
             remaining = max(driver.deadline - now, 0.0)
             phase = driver.core.phase.value
-            in_flight.append(InFlight(driver.core.id, remaining, phase, branches, driver.locks))
-        self._answered = {name: entry for name, entry in self._answered.items() if entry[0] > now}
-        for name, (_, deadline) in self._answered.items():
-            in_flight.append(InFlight(name, max(deadline - now, 0.0), Phase.PREPARING.value))
-        swept = tuple(self.participants) if self.sweeps else ()
-        return Beat(
+            in_flight.append(
+                InFlightTransaction(driver.core.id, remaining, phase, branches, driver.locks)
+            )
+        self._remote_prepared = {
+            name: entry for name, entry in self._remote_prepared.items() if entry[0] > now
+        }
+        for name, (_, deadline) in self._remote_prepared.items():
+            in_flight.append(
+                InFlightTransaction(name, max(deadline - now, 0.0), Phase.PREPARING.value)
+            )
+        swept = tuple(self.participants) if self.runs_recovery else ()
+        return Heartbeat(
             clock_ms,
-            self._beats,
+            self._heartbeat_count,
             in_flight,
             swept,
-            self.measures.tally(),
-            self.duty.obeys,
-            self.duty.given,
-            sum(entry.patience is Patience.FOR_EVER for entry in self.drivers.values()),
+            self.stats.heartbeat_counters(),
+            self.drain_state.current_order,
+            self.drain_state.issued_orders,
+            sum(entry.retry_policy is RetryMode.FOREVER for entry in self.drivers.values()),
             socket.gethostname(),
             os.getpid(),
             self.is_daemon,
             reads_notes=True,
-            awaits=self._awaits(now),
+            awaits=self._lock_waits(now),
             failure_detection_timeout=float(self.settings.failure_detection_timeout),
         )
 
-    def _awaits(self, now: float) -> dict[str, float]:
+    def _lock_waits(self, now: float) -> dict[str, float]:
         """Return the longest current wait, in seconds, for each awaited lock."""
         waits = sorted(self.awaited_locks.values(), key=lambda wait: -wait[1])
-        return {name: now - since for name, since in waits[-AWAITED_MOST:]}
+        return {name: now - since for name, since in waits[-MAX_REPORTED_LOCK_WAITS:]}
 
-    async def _keep_marking(self) -> None:
+    async def _completion_loop(self) -> None:
         failures = 0
         while True:
-            await self._is_marked.wait()
-            await asyncio.sleep(MARKS_INTERVAL_SECONDS)
+            await self._has_completions.wait()
+            await asyncio.sleep(COMPLETION_FLUSH_SECONDS)
             try:
-                await self.write_marks()
+                await self.flush_completions()
                 failures = 0
-            except UNANSWERED as error:
+            except LOG_ACCESS_ERRORS as error:
                 failures += 1
                 message = "completion records are delayed: %s"
                 log_event(
                     logger, retry_level(failures), "marks-late", message, error, error=str(error)
                 )
 
-    async def write_marks(self) -> None:
+    async def flush_completions(self) -> None:
         """Write the queued completion records. On `LogUnavailable` they stay queued."""
-        completions, self._marks = self._marks, []
-        self._is_marked.clear()
+        completions, self._completions = self._completions, []
+        self._has_completions.clear()
         if not completions:
             return
         failpoint.reach("forget:before", self)
         try:
             await self.log.finish(completions)
-        except UNANSWERED:
-            self._marks = completions + self._marks
-            self._is_marked.set()
+        except LOG_ACCESS_ERRORS:
+            self._completions = completions + self._completions
+            self._has_completions.set()
             raise
         failpoint.reach("forget:after", self)
 
 
-def _shown(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(unix_ms / 1000))

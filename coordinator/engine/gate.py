@@ -27,27 +27,27 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic, TypeVar
 
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 
-PATIENCE_LEAST = 0.005
-PATIENCE_MOST = 0.5
-PATIENCE_STATEMENTS = 4
+MIN_IDLE_SECONDS = 0.005
+MAX_IDLE_SECONDS = 0.5
+IDLE_STATEMENTS = 4
 """A slot is suspended after idling for this many mean latencies, within the bounds above."""
 
 WINDOW_STATEMENTS = 1000
 """The number of statements in one window of latency and CPU measurements."""
 
 HEADROOM = 2
-BUSY_SHARE = 0.75
+BUSY_CPU_FRACTION = 0.75
 """A process that uses more than this fraction of a window as CPU time is CPU-bound."""
 
-_MEAN_OVER = 64
-_HOLDERS_SHOWN = 5
+_MEAN_WINDOW = 64
+_MAX_LISTED_HOLDERS = 5
 
 _T = TypeVar("_T")
 
 
-class Line(Generic[_T]):
+class WaitQueue(Generic[_T]):
     """A FIFO queue of waiters, each with its own deadline.
 
     `undo` is called with the item of a waiter that is cancelled just after being woken.
@@ -55,7 +55,7 @@ class Line(Generic[_T]):
 
     def __init__(self, undo: Callable[[_T], None]) -> None:
         self._undo = undo
-        self.turns: dict[asyncio.Future[None], _T] = {}
+        self.waiters: dict[asyncio.Future[None], _T] = {}
         """The waiters and their items, in order. Read-only for other classes."""
 
     async def wait(self, item: _T, until: float, describe_timeout: Callable[[], str]) -> None:
@@ -66,9 +66,9 @@ class Line(Generic[_T]):
         """
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
-        self.turns[waiter] = item
-        timer = alarm_of(loop)
-        timer.set(waiter, until, partial(self._refuse, waiter, describe_timeout))
+        self.waiters[waiter] = item
+        timer = get_deadline_timer(loop)
+        timer.set(waiter, until, partial(self._reject, waiter, describe_timeout))
         try:
             await waiter
         except asyncio.CancelledError:
@@ -77,68 +77,68 @@ class Line(Generic[_T]):
             raise
         finally:
             timer.clear(waiter)
-            self.turns.pop(waiter, None)
+            self.waiters.pop(waiter, None)
 
-    def serve(self) -> _T | None:
+    def wake_next(self) -> _T | None:
         """Wake the first waiter and return its item, or None if the queue is empty."""
-        while self.turns:
-            waiter = next(iter(self.turns))
-            item = self.turns.pop(waiter)
+        while self.waiters:
+            waiter = next(iter(self.waiters))
+            item = self.waiters.pop(waiter)
             if not waiter.done():
                 waiter.set_result(None)
                 return item
         return None
 
-    def refuse_all(self, reason: str) -> None:
+    def reject_all(self, reason: str) -> None:
         """Fail every waiter with `TimeoutError(reason)`."""
-        for waiter in list(self.turns):
-            self._refuse(waiter, lambda: reason)
+        for waiter in list(self.waiters):
+            self._reject(waiter, lambda: reason)
 
-    def _refuse(self, waiter: asyncio.Future[None], describe_timeout: Callable[[], str]) -> None:
+    def _reject(self, waiter: asyncio.Future[None], describe_timeout: Callable[[], str]) -> None:
         if not waiter.done():
             waiter.set_exception(TimeoutError(describe_timeout()))
 
 
-class Admission:
+class ConcurrencySlot:
     """A transaction's permit to use the databases, from before its first connection to its end.
 
     The owner calls `busy()` before and `idle()` after each statement. These pairs may overlap and
     may come from any thread. Everything else runs on the limiter's event loop.
     """
 
-    __slots__ = ("_gate", "_lent", "_running", "_since", "entered", "name")
+    __slots__ = ("_is_suspended", "_limiter", "_running", "_since", "acquired_at", "name")
 
-    def __init__(self, limiter: Gate, name: str) -> None:
+    def __init__(self, limiter: ConcurrencyLimiter, name: str) -> None:
         self.name = name
-        self.entered = 0.0
+        self.acquired_at = 0.0
         """When the slot was acquired, in loop time."""
-        self._gate = limiter
-        self._lent = False
+        self._limiter = limiter
+        self._is_suspended = False
         self._running = 0
         self._since = 0.0
 
     def busy(self) -> None:
         """Note the start of a statement, reactivating a suspended slot without waiting."""
         if not self._running:
-            self._since = self._gate.clock()
-            if self._lent:
-                self._gate._lend(self, False)
+            self._since = self._limiter.clock()
+            if self._is_suspended:
+                self._limiter._set_suspended(self, False)
         self._running += 1
 
     def idle(self) -> None:
         """Note the end of a statement, successful or not."""
         self._running -= 1
         if not self._running:
-            now = self._gate.clock()
-            self._gate._measured(now - self._since)
+            now = self._limiter.clock()
+            self._limiter._record_latency(now - self._since)
             self._since = now
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Release the slot and admit the next waiter. Idempotent."""
-        self._gate._leave(self)
+        self._limiter._release(self)
 
 
-class Gate:
+class ConcurrencyLimiter:
     """FIFO limit on the number of transactions that use the databases concurrently.
 
     Bound to the event loop on which it was created.
@@ -151,27 +151,27 @@ class Gate:
     """
 
     def __init__(
-        self, limit: int = 8, *, most: int, work_clock: Callable[[], float] = time.process_time
+        self, limit: int = 8, *, max_slots: int, cpu_clock: Callable[[], float] = time.process_time
     ) -> None:
         loop = asyncio.get_running_loop()
         self.clock = loop.time
         self._call_at = loop.call_at
-        self._least = limit
-        self._most = max(1, most)
-        self._want(limit)
-        self._holders: dict[Admission, None] = {}
-        self._counted = 0
+        self._min_limit = limit
+        self._max_slots = max(1, max_slots)
+        self._set_target(limit)
+        self._holders: dict[ConcurrencySlot, None] = {}
+        self._active = 0
         self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
-        self._line: Line[Admission] = Line(undo=self._leave)
+        self._queue: WaitQueue[ConcurrencySlot] = WaitQueue(undo=self._release)
         self._timer: asyncio.TimerHandle | None = None
-        self._mean = 0.0
-        self._least_seconds = 0.0
-        self._window_least = math.inf
-        self._window = 0
-        self._work_clock = work_clock
-        self._work_began = work_clock()
-        self._window_began = self.clock()
-        self._work_seconds = math.inf
+        self._mean_latency = 0.0
+        self._min_latency = 0.0
+        self._window_min_latency = math.inf
+        self._window_statements = 0
+        self._cpu_clock = cpu_clock
+        self._window_cpu_start = cpu_clock()
+        self._window_start = self.clock()
+        self._cpu_per_statement = math.inf
 
     @property
     def limit(self) -> int:
@@ -179,145 +179,150 @@ class Gate:
         return self._limit
 
     @property
-    def most(self) -> int:
+    def max_slots(self) -> int:
         """The limit on all slots, including suspended ones. At least 1."""
-        return self._most
+        return self._max_slots
 
-    @most.setter
-    def most(self, max_slots: int) -> None:
-        self._most = max(1, max_slots)
-        self._want(self._wanted)
+    @max_slots.setter
+    def max_slots(self, max_slots: int) -> None:
+        self._max_slots = max(1, max_slots)
+        self._set_target(self._target)
 
-    def _want(self, target: int) -> None:
-        self._wanted = target
-        self._limit = max(1, min(max(self._least, target), self._most))
+    def _set_target(self, target: int) -> None:
+        self._target = target
+        self._limit = max(1, min(max(self._min_limit, target), self._max_slots))
 
     @property
-    def patience(self) -> float:
+    def idle_timeout(self) -> float:
         """The seconds without a statement after which a slot is suspended, if others wait."""
-        return min(max(PATIENCE_LEAST, PATIENCE_STATEMENTS * self._mean), PATIENCE_MOST)
+        return min(max(MIN_IDLE_SECONDS, IDLE_STATEMENTS * self._mean_latency), MAX_IDLE_SECONDS)
 
     @property
-    def inside(self) -> int:
+    def in_use(self) -> int:
         """The number of held slots, including suspended ones."""
         return len(self._holders)
 
     @property
     def waiting(self) -> int:
         """The number of transactions that are waiting for a slot."""
-        return len(self._line.turns)
+        return len(self._queue.waiters)
 
     def holders(self) -> list[tuple[str, float]]:
         """Return the name of each slot holder and the seconds it has held it, oldest first."""
         now = self.clock()
-        return [(slot.name, now - slot.entered) for slot in self._holders]
+        return [(slot.name, now - slot.acquired_at) for slot in self._holders]
 
-    def try_enter(self, name: str) -> Admission | None:
+    def try_acquire(self, name: str) -> ConcurrencySlot | None:
         """Return a slot if one is free after serving all waiters, or else None. Never waits."""
-        if self._line.turns:
-            self._admit()
-        if not self._has_room:
+        if self._queue.waiters:
+            self._admit_waiters()
+        if not self._has_capacity:
             return None
-        slot = Admission(self, name)
-        self._let_in(slot)
+        slot = ConcurrencySlot(self, name)
+        self._grant(slot)
         return slot
 
-    async def enter(self, name: str, until: float) -> Admission:
+    async def acquire(self, name: str, until: float) -> ConcurrencySlot:
         """Wait for a slot. Does not yield to the event loop if one is free.
 
         Raises:
             TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
                 is safe.
         """
-        slot = self.try_enter(name)
+        slot = self.try_acquire(name)
         if slot is not None:
             return slot
-        slot = Admission(self, name)
+        slot = ConcurrencySlot(self, name)
         started = self.clock()
         if self._timer is None:
-            self._timer = self._call_at(started, self._look)
-        await self._line.wait(slot, until, lambda: self._refusal(started))
+            self._timer = self._call_at(started, self._suspend_idle_slots)
+        await self._queue.wait(slot, until, lambda: self._timeout_message(started))
         return slot
 
     @property
-    def _has_room(self) -> bool:
-        return self._counted < self._limit and len(self._holders) < self._most
+    def _has_capacity(self) -> bool:
+        return self._active < self._limit and len(self._holders) < self._max_slots
 
-    def _let_in(self, slot: Admission) -> None:
-        slot.entered = slot._since = self.clock()
+    def _grant(self, slot: ConcurrencySlot) -> None:
+        slot.acquired_at = slot._since = self.clock()
         self._holders[slot] = None
         with self._lock:
-            self._counted += 1
+            self._active += 1
 
-    def _admit(self) -> None:
-        while self._line.turns and self._has_room:
-            slot = self._line.serve()
+    def _admit_waiters(self) -> None:
+        while self._queue.waiters and self._has_capacity:
+            slot = self._queue.wake_next()
             if slot is not None:
-                self._let_in(slot)
+                self._grant(slot)
 
-    def _leave(self, slot: Admission) -> None:
+    def _release(self, slot: ConcurrencySlot) -> None:
         if slot not in self._holders:
             return
         del self._holders[slot]
         with self._lock:
-            if not slot._lent:
-                self._counted -= 1
-            slot._lent = False
-        self._admit()
+            if not slot._is_suspended:
+                self._active -= 1
+            slot._is_suspended = False
+        self._admit_waiters()
 
-    def _lend(self, slot: Admission, suspended: bool) -> None:
+    def _set_suspended(self, slot: ConcurrencySlot, suspended: bool) -> None:
         with self._lock:
-            if slot._lent is not suspended:
-                slot._lent = suspended
-                self._counted += -1 if suspended else 1
+            if slot._is_suspended is not suspended:
+                slot._is_suspended = suspended
+                self._active += -1 if suspended else 1
 
-    def _look(self) -> None:
+    def _suspend_idle_slots(self) -> None:
         """Suspend idle slots in favor of waiters, and reschedule while any waiter remains."""
         self._timer = None
         now = self.clock()
-        self._admit()
+        self._admit_waiters()
         for slot in sorted(self._holders, key=lambda slot: slot._since):
-            if not self._line.turns:
+            if not self._queue.waiters:
                 break
-            if not slot._lent and not slot._running and now - slot._since >= self.patience:
-                self._lend(slot, True)
-                self._admit()
-        if self._line.turns:
-            self._timer = self._call_at(now + self.patience, self._look)
+            if (
+                not slot._is_suspended
+                and not slot._running
+                and now - slot._since >= self.idle_timeout
+            ):
+                self._set_suspended(slot, True)
+                self._admit_waiters()
+        if self._queue.waiters:
+            self._timer = self._call_at(now + self.idle_timeout, self._suspend_idle_slots)
 
-    def _measured(self, seconds: float) -> None:
-        self._mean += (seconds - self._mean) / _MEAN_OVER
-        self._window_least = min(self._window_least, seconds)
-        self._window += 1
-        if self._window == WINDOW_STATEMENTS:
+    def _record_latency(self, seconds: float) -> None:
+        self._mean_latency += (seconds - self._mean_latency) / _MEAN_WINDOW
+        self._window_min_latency = min(self._window_min_latency, seconds)
+        self._window_statements += 1
+        if self._window_statements == WINDOW_STATEMENTS:
             self._end_window()
-        elif seconds < self._least_seconds:
-            self._least_seconds = seconds
-            self._want(min(self._wanted, self._enough))
+        elif seconds < self._min_latency:
+            self._min_latency = seconds
+            self._set_target(min(self._target, self._needed_slots))
 
     def _end_window(self) -> None:
-        now, cpu_now = self.clock(), self._work_clock()
-        cpu_used = cpu_now - self._work_began
-        self._work_seconds = max(cpu_used / self._window, 1e-6)
-        self._least_seconds = self._window_least
-        busy = cpu_used > BUSY_SHARE * (now - self._window_began)
-        self._want(min(self._wanted, self._enough) if busy else self._enough)
-        self._window_began, self._work_began = now, cpu_now
-        self._window, self._window_least = 0, math.inf
+        now, cpu_now = self.clock(), self._cpu_clock()
+        cpu_used = cpu_now - self._window_cpu_start
+        self._cpu_per_statement = max(cpu_used / self._window_statements, 1e-6)
+        self._min_latency = self._window_min_latency
+        busy = cpu_used > BUSY_CPU_FRACTION * (now - self._window_start)
+        self._set_target(min(self._target, self._needed_slots) if busy else self._needed_slots)
+        self._window_start, self._window_cpu_start = now, cpu_now
+        self._window_statements, self._window_min_latency = 0, math.inf
 
     @property
-    def _enough(self) -> int:
-        return math.ceil(HEADROOM * self._least_seconds / self._work_seconds)
+    def _needed_slots(self) -> int:
+        return math.ceil(HEADROOM * self._min_latency / self._cpu_per_statement)
 
-    def _refusal(self, started: float) -> str:
+    def _timeout_message(self, started: float) -> str:
         return (
             f"timed out after {self.clock() - started:.3g} s waiting for a transaction slot "
-            f"(concurrency limit: {self.limit}). Slots are held by: {describe(self.holders())}"
+            f"(concurrency limit: {self.limit}). Slots are held by: "
+            f"{format_holders(self.holders())}"
         )
 
 
-def describe(holders: Sequence[tuple[str, float]]) -> str:
+def format_holders(holders: Sequence[tuple[str, float]]) -> str:
     """Format the first few holders, with how long each has held on, for an error message."""
-    listed = ", ".join(f"{name} for {age:.3g} s" for name, age in holders[:_HOLDERS_SHOWN])
-    more = len(holders) - _HOLDERS_SHOWN
+    listed = ", ".join(f"{name} for {age:.3g} s" for name, age in holders[:_MAX_LISTED_HOLDERS])
+    more = len(holders) - _MAX_LISTED_HOLDERS
     return f"{listed} and {more} others" if more > 0 else listed or "nobody"

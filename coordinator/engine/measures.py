@@ -16,21 +16,36 @@ from time import monotonic
 from typing import Any
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.timing import LOG_WORK
-from syncpoint.coordinator.members.base import Tally
-from syncpoint.coordinator.model import EndingKind, Outcome, Phase
+from syncpoint.coordinator.log.timing import LOG_OPERATION_KINDS
+from syncpoint.coordinator.members.base import MemberCounters
+from syncpoint.coordinator.model import BranchOutcomeKind, Outcome, Phase
 
-BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+BUCKET_BOUNDS = (
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+)
 """The inclusive upper bounds of the histogram buckets, in seconds. A last bucket takes the rest."""
 
 
-class Times:
+class Histogram:
     """A histogram of durations, with their sum in `seconds`."""
 
     __slots__ = ("counts", "seconds")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS) + 1)
+        self.counts = [0] * (len(BUCKET_BOUNDS) + 1)
         self.seconds = 0.0
 
     @property
@@ -38,60 +53,62 @@ class Times:
         return sum(self.counts)
 
     def add(self, seconds: float) -> None:
-        self.counts[bisect_left(BOUNDS, seconds)] += 1
+        self.counts[bisect_left(BUCKET_BOUNDS, seconds)] += 1
         self.seconds += seconds
 
 
-class Measures:
+class CoordinatorStats:
     """The statistics of one coordinator. Counters only grow. `clock` is monotonic, in seconds."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self.clock = clock
-        self.phases: defaultdict[Phase, Times] = defaultdict(Times)
+        self.phases: defaultdict[Phase, Histogram] = defaultdict(Histogram)
         """The time that transactions driven here spent in each completed phase."""
         self.ended: Counter[Outcome] = Counter()
         """The transactions started here, by their outcome as known to this process."""
-        self.took = Times()
+        self.durations = Histogram()
         """The time from the start of those transactions until every branch had finished."""
         self.recovered: Counter[Outcome] = Counter()
         """The transactions finished by this process's recovery, by outcome."""
-        self.heuristics: Counter[tuple[str, EndingKind]] = Counter()
+        self.heuristics: Counter[tuple[str, BranchOutcomeKind]] = Counter()
         """The branches with a heuristic outcome, by participant and kind."""
         self.quarantined = 0
         self.actions: Counter[str] = Counter()
         """The long running actions (LRAs) that this process has finished, by final status."""
         self.actions_ending = 0
         """The LRAs whose participants this process is calling now."""
-        self.log = {operation: Times() for operation in LOG_WORK}
+        self.log = {operation: Histogram() for operation in LOG_OPERATION_KINDS}
         """The latency of decision log requests, by operation."""
-        self.log_failures = dict.fromkeys(LOG_WORK, 0)
-        self.sweeps = Times()
+        self.log_failures = dict.fromkeys(LOG_OPERATION_KINDS, 0)
+        self.sweeps = Histogram()
         """The durations of completed recovery sweeps."""
         self.sweep_failures = 0
 
-    def passed(self, phase: Phase, since: float) -> float:
+    def record_phase(self, phase: Phase, since: float) -> float:
         """Record that a transaction left a phase entered at `since`. Return the current time."""
         now = self.clock()
         self.phases[phase].add(now - since)
         return now
 
-    def tally(self) -> Tally:
+    def heartbeat_counters(self) -> MemberCounters:
         """Return the counters to publish in heartbeats."""
-        return Tally(
+        return MemberCounters(
             self.ended[Outcome.COMMITTED],
             self.ended[Outcome.ABORTED],
             self.ended[Outcome.UNKNOWN],
-            tuple(self.took.counts),
+            tuple(self.durations.counts),
             self.recovered.total(),
         )
 
-    def time(self, operation: str, request: Awaitable[Any]) -> asyncio.Future[Any]:
+    def time_log_request(self, operation: str, request: Awaitable[Any]) -> asyncio.Future[Any]:
         """Measure a decision log request. Installed as the log's timing hook."""
         timed = asyncio.ensure_future(request)
-        timed.add_done_callback(partial(self._answered, operation, self.clock()))
+        timed.add_done_callback(partial(self._record_log_request, operation, self.clock()))
         return timed
 
-    def _answered(self, operation: str, started: float, request: asyncio.Future[Any]) -> None:
+    def _record_log_request(
+        self, operation: str, started: float, request: asyncio.Future[Any]
+    ) -> None:
         if request.cancelled():
             return
         error = request.exception()

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Collection, Mapping
 
-from syncpoint.coordinator.log.base import Log, Proposal, Record, Stands
-from syncpoint.coordinator.members.base import Members
+from syncpoint.coordinator.log.base import DecisionRecord, Log, Proposal, Recorded
+from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.model import ABORT, BranchId, MemberId, Verdict, Xid
 
 
-class LogNotes:
+class LogBackedMetadata:
     """The implementation of `SharedMetadata` over an open decision log and its membership."""
 
-    def __init__(self, log: Log, members: Members) -> None:
+    def __init__(self, log: Log, members: Membership) -> None:
         self._log = log
         self._members = members
 
@@ -31,14 +31,14 @@ class LogNotes:
     async def has_ended(self, xid: Xid, *, abort: bool) -> bool:
         if abort:
             result = await self._log.propose(Proposal(xid.transaction, ABORT))
-            return not isinstance(result, Stands) or _has_ended(result.record, xid.branch)
+            return not isinstance(result, Recorded) or _has_ended(result.record, xid.branch)
         reading = await self._log.read(xid.transaction)
         if reading.record is None:
             return xid.transaction < reading.horizon
         return _has_ended(reading.record, xid.branch)
 
 
-def _has_ended(record: Record, branch: BranchId) -> bool:
+def _has_ended(record: DecisionRecord, branch: BranchId) -> bool:
     if Verdict.ABORT in (record.decision.verdict, record.answer):
         return True
     if record.unresolved:

@@ -10,24 +10,29 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from syncpoint.coordinator.engine.engine import Engine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.engine.promotions import check_timeline
-from syncpoint.coordinator.log.base import CarriedLog, Incident, Unreadable, every_record
+from syncpoint.coordinator.log.base import (
+    ColocatedLog,
+    Incident,
+    UndecodableRecord,
+    scan_all_records,
+)
 from syncpoint.coordinator.log.incidents import pending_promotions
-from syncpoint.coordinator.model import Branch, EndingKind
-from syncpoint.coordinator.participant import Promotable, Remembering
+from syncpoint.coordinator.model import Branch, BranchOutcomeKind
+from syncpoint.coordinator.participant import Promotable, RestoreDetector
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.recovery")
 
-SHOWN_MOST = 1_000
+MAX_INCIDENTS = 1_000
 EVIDENCE = (
     "it was committed here, and is missing: the server was replaced by an older copy of itself, "
     "such as a backup or a snapshot of its disk"
 )
 
 
-async def look_for_older_copies(engine: Engine, names: Iterable[str]) -> list[Incident]:
+async def detect_restores(engine: TransactionEngine, names: Iterable[str]) -> list[Incident]:
     """Compare the named participants with their stored history.
 
     Returns:
@@ -36,19 +41,19 @@ async def look_for_older_copies(engine: Engine, names: Iterable[str]) -> list[In
     Raises:
         LogUnavailable: The log did not respond. The next call detects the same restores again.
     """
-    detectors: dict[str, Remembering] = {}
+    detectors: dict[str, RestoreDetector] = {}
     for name in names:
         participant: object = engine.participants.get(name)
-        if isinstance(participant, Remembering):
+        if isinstance(participant, RestoreDetector):
             detectors[name] = participant
     # Only a log in PostgreSQL has promotions of its own.
-    if not detectors and not isinstance(engine.log, CarriedLog):
+    if not detectors and not isinstance(engine.log, ColocatedLog):
         return []
     metadata = dict(await engine.log.remembered())
     for name, detector in detectors.items():
         history, is_behind = detector.recall(metadata.get(name, ""))
         if is_behind:
-            await _tell(engine, name, detector)
+            await _report_lost_commits(engine, name, detector)
         if history != metadata.get(name, ""):
             await engine.log.remember(name, history)
         if isinstance(detector, Promotable):
@@ -56,10 +61,12 @@ async def look_for_older_copies(engine: Engine, names: Iterable[str]) -> list[In
     return pending_promotions(metadata)
 
 
-async def _tell(engine: Engine, name: str, participant: Remembering) -> None:
+async def _report_lost_commits(
+    engine: TransactionEngine, name: str, participant: RestoreDetector
+) -> None:
     count = 0
-    async for record in every_record(engine.log, unfinished_only=False):
-        if isinstance(record, Unreadable):
+    async for record in scan_all_records(engine.log, unfinished_only=False):
+        if isinstance(record, UndecodableRecord):
             continue
         # An unfinished branch is checked by the process that finishes it.
         for branch in record.decision.branches:
@@ -67,17 +74,17 @@ async def _tell(engine: Engine, name: str, participant: Remembering) -> None:
                 continue
             if participant.has_lost(branch):
                 count += 1
-                if count <= SHOWN_MOST:
-                    await engine.log.report(_incident(branch))
+                if count <= MAX_INCIDENTS:
+                    await engine.log.report(_lost_branch_incident(branch))
     message = (
         "%s was replaced by an older copy of itself: the commits made there since that copy are "
         "missing. %d such transactions are known, and `syncpoint list` shows %d of them: compare "
         "the databases"
     )
-    fields = {"participant": name, "count": count, "shown": min(count, SHOWN_MOST)}
+    fields = {"participant": name, "count": count, "shown": min(count, MAX_INCIDENTS)}
     log_event(logger, logging.ERROR, "older-copy", message, *fields.values(), **fields)
 
 
-def _incident(branch: Branch) -> Incident:
-    gid, kind = str(branch.xid), EndingKind.HEURISTIC_HAZARD
+def _lost_branch_incident(branch: Branch) -> Incident:
+    gid, kind = str(branch.xid), BranchOutcomeKind.HEURISTIC_HAZARD
     return Incident(gid, branch.participant, kind, EVIDENCE, now_ms())

@@ -14,20 +14,20 @@ from typing import Any
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.participant import Binding, Copied, Participant
+from syncpoint.coordinator.participant import CloneDetector, Participant, ParticipantBinding
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.coordinator")
 
-PAUSE_SECONDS = 1.0
-NAME_CHARACTERS_MAX = 100
-_SIGNS_OF_SECRETS = ("@", "password")
+REOPEN_INTERVAL_SECONDS = 1.0
+MAX_NAME_LENGTH = 100
+_SECRET_MARKERS = ("@", "password")
 
 
-def shown(value: object) -> str:
+def redacted_repr(value: object) -> str:
     """Return a short repr for an error message, or `***` if it may contain a password."""
     text = repr(value)
-    return "***" if any(marker in text for marker in _SIGNS_OF_SECRETS) else f"{text:.120}"
+    return "***" if any(marker in text for marker in _SECRET_MARKERS) else f"{text:.120}"
 
 
 def check_name(name: str) -> str:
@@ -37,26 +37,30 @@ def check_name(name: str) -> str:
             "a participant takes first the name, then the url, as PostgreSQL('accounts', url): "
             "the name given here is a URL"
         )
-    if not isinstance(name, str) or not name or len(name) > NAME_CHARACTERS_MAX:
+    if not isinstance(name, str) or not name or len(name) > MAX_NAME_LENGTH:
         raise ConfigurationError(
-            f"a participant's name has 1 to {NAME_CHARACTERS_MAX} characters, such as 'accounts'; "
-            f"got {shown(name)}"
+            f"a participant's name has 1 to {MAX_NAME_LENGTH} characters, such as 'accounts'; "
+            f"got {redacted_repr(name)}"
         )
     if not name.isprintable():
-        raise ConfigurationError(f"a participant's name is printable text; got {shown(name)}")
+        raise ConfigurationError(
+            f"a participant's name is printable text; got {redacted_repr(name)}"
+        )
     return name
 
 
-def by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
+def index_by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
     """Map names to participants. Raises `ConfigurationError` for invalid or duplicate ones."""
     if not isinstance(participants, Iterable):
-        raise ConfigurationError(f"participants is {shown(participants)}: give a list, [...]")
+        raise ConfigurationError(
+            f"participants is {redacted_repr(participants)}: give a list, [...]"
+        )
     named: dict[str, Participant] = {}
     for participant in participants:
         name = getattr(participant, "name", None)
         if not isinstance(name, str):
             raise ConfigurationError(
-                f"{shown(participant)} is not a participant: give participants, such as "
+                f"{redacted_repr(participant)} is not a participant: give participants, such as "
                 "PostgreSQL(name, url)"
             )
         if name in named:
@@ -68,7 +72,7 @@ def by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
     return named
 
 
-async def refuse_one_resource(
+async def ensure_distinct_resource(
     participant: Participant, others: Iterable[Participant], identity: str
 ) -> None:
     """Raise `ConfigurationError` if `participant` is the same resource as one of `others`.
@@ -76,17 +80,19 @@ async def refuse_one_resource(
     All of them must be open and have the same `identity`.
     """
     for other in others:
-        if not (isinstance(participant, Copied) and await participant.is_apart_from(other)):
+        if not (isinstance(participant, CloneDetector) and await participant.is_apart_from(other)):
             raise ConfigurationError(
                 f"participants {other.name!r} and {participant.name!r} are one resource "
                 f"({identity}). Fix: a transaction has one branch for each, so name it once"
             )
 
 
-class Joining:
+class ParticipantRegistry:
     """Opens, registers and closes the participants for one opening of a coordinator."""
 
-    def __init__(self, participants: Sequence[Participant], binding: Binding, log: Log) -> None:
+    def __init__(
+        self, participants: Sequence[Participant], binding: ParticipantBinding, log: Log
+    ) -> None:
         self.unreachable: dict[str, str] = {}
         """The participants that could not be opened, as a map from name to reason."""
         self._participants = participants
@@ -123,21 +129,21 @@ class Joining:
                 opened[name] = participant
         return opened
 
-    async def open_the_others(self, on_opened: Callable[[Participant], None]) -> None:
+    async def retry_unreachable(self, on_opened: Callable[[Participant], None]) -> None:
         """Retry the unreachable participants until all are open, calling `on_opened` for each."""
         skipped = [
             participant
             for participant in self._participants
             if participant.name in self.unreachable
         ]
-        await asyncio.gather(*(self._open_late(participant, on_opened) for participant in skipped))
+        await asyncio.gather(*(self._retry_open(participant, on_opened) for participant in skipped))
 
-    async def _open_late(
+    async def _retry_open(
         self, participant: Participant, on_opened: Callable[[Participant], None]
     ) -> None:
         name = participant.name
         while name in self.unreachable:
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(REOPEN_INTERVAL_SECONDS)
             try:
                 identity = await self._connect(participant)
                 try:
@@ -165,7 +171,7 @@ class Joining:
 
     async def _register(self, participant: Participant, identity: str) -> None:
         others = self._by_identity.setdefault(identity, [])
-        await refuse_one_resource(participant, others, identity)
+        await ensure_distinct_resource(participant, others, identity)
         await self._log.register(participant.name, identity, now_ms())
         others.append(participant)
 

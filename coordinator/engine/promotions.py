@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 
-from syncpoint.coordinator.engine.engine import Engine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.base import Incident, Unreadable, every_record
+from syncpoint.coordinator.log.base import Incident, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import (
     advance_timeline,
     decode_timeline,
@@ -14,17 +14,17 @@ from syncpoint.coordinator.log.incidents import (
     promotion_incident,
     timeline_key,
 )
-from syncpoint.coordinator.model import Branch, EndingKind, Verdict, id_time_ms
+from syncpoint.coordinator.model import Branch, BranchOutcomeKind, Verdict, id_time_ms
 from syncpoint.coordinator.participant import Promotable
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.recovery")
 
-INCIDENTS_MAX = 1_000
+MAX_INCIDENTS = 1_000
 
 
 async def check_timeline(
-    engine: Engine, name: str, participant: Promotable, metadata: dict[str, str]
+    engine: TransactionEngine, name: str, participant: Promotable, metadata: dict[str, str]
 ) -> None:
     """Record a new timeline of the participant in the log and in `metadata`.
 
@@ -46,8 +46,8 @@ async def check_timeline(
             return  # the sweep reports an unreachable participant, and tries again
         change = f"{name} was promoted from timeline {previous} to {timeline}, or restored"
         evidence = f"it was committed here, and is missing: {change}"
-        for branch in lost[:INCIDENTS_MAX]:
-            kind = EndingKind.HEURISTIC_HAZARD
+        for branch in lost[:MAX_INCIDENTS]:
+            kind = BranchOutcomeKind.HEURISTIC_HAZARD
             await engine.log.report(Incident(str(branch.xid), name, kind, evidence, now_ms()))
         promotion = promotion_incident(name, f"{change}. {_describe_loss(list(lost))}", now_ms())
     updated = advance_timeline(stored, timeline, promotion)
@@ -64,12 +64,12 @@ async def check_timeline(
         )
 
 
-async def _committed_branches(engine: Engine, name: str) -> list[Branch]:
+async def _committed_branches(engine: TransactionEngine, name: str) -> list[Branch]:
     """Return the participant's branches that the log knows as committed and ended."""
     return [
         branch
-        async for record in every_record(engine.log, unfinished_only=False)
-        if not isinstance(record, Unreadable)
+        async for record in scan_all_records(engine.log, unfinished_only=False)
+        if not isinstance(record, UndecodableRecord)
         and Verdict.COMMIT in (record.decision.verdict, record.answer)
         for branch in record.decision.branches
         if branch.participant == name and branch.id in record.ended

@@ -14,53 +14,53 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from syncpoint.coordinator.engine.driver import Driver
-from syncpoint.coordinator.engine.engine import Engine, now_ms
-from syncpoint.coordinator.engine.older_copies import look_for_older_copies
+from syncpoint.coordinator.engine.driver import TransactionDriver
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.older_copies import detect_restores
 from syncpoint.coordinator.engine.sweep import (
-    Case,
-    Shares,
-    Watch,
-    clear_mark,
+    InDoubtTracker,
+    RecoveryAssignment,
+    RecoveryCase,
+    find_duplicated,
+    group_by_participant,
     horizon_candidate,
-    places_of,
-    seen_twice,
+    low_watermark,
     smallest_clock_ms,
 )
-from syncpoint.coordinator.engine.sweep_log import SweepStory, Tries
+from syncpoint.coordinator.engine.sweep_log import FailedAttempts, RecoveryLogger
 from syncpoint.coordinator.engine.unlisted import UnlistedParticipant
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import (
-    PAGE,
+    PAGE_SIZE,
+    DecisionRecord,
     Incident,
     Log,
-    Record,
     RecordUnreadable,
-    Unreadable,
-    every_record,
+    UndecodableRecord,
+    scan_all_records,
 )
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.lookout import until_one_dies
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.lookout import wait_for_member_failure
 from syncpoint.coordinator.model import Branch, MemberId, Outcome, Phase, TransactionId
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.logs import log_branch, log_event, log_transaction
 
 logger = logging.getLogger("syncpoint.recovery")
 
-DRIVEN_AT_ONCE = 64
+MAX_CONCURRENT_RECOVERIES = 64
 """Their decisions share log writes. Participants limit their own connections."""
-DRIVING_SECONDS = 3.0
+RECOVERY_WAIT_SECONDS = 3.0
 """How long a periodic sweep waits for one transaction before leaving it to the background, so that
 a hung database does not delay unrelated transactions.
 """
 HOUSEKEEPING_SECONDS = 5.0
-FORGOTTEN_PAGES_MOST = 20
+MAX_PURGE_PAGES = 20
 """The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 
 
-class Round(msgspec.Struct):
+class SweepResult(msgspec.Struct):
     """What one recovery sweep found and did. Counts are of transactions, except `quarantined`."""
 
     committed: int = 0
@@ -69,7 +69,7 @@ class Round(msgspec.Struct):
     """The unfinished transactions: still running, or to be retried by the next sweep."""
     places: dict[str, set[TransactionId]] = msgspec.field(default_factory=dict)
     """The same transactions by participant. For an unreachable one, according to the log."""
-    cases: list[Case] = msgspec.field(default_factory=list)
+    cases: list[RecoveryCase] = msgspec.field(default_factory=list)
     """The transactions that this sweep drove, or with `dry_run` would have, oldest first."""
     quarantined: int = 0
     incidents: list[Incident] = msgspec.field(default_factory=list)
@@ -78,7 +78,7 @@ class Round(msgspec.Struct):
     """The participants that could not list their branches, with the reasons."""
     unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
     """The records that cannot be decoded. Each blocks only its own transaction."""
-    tries: Mapping[TransactionId, Tries] = msgspec.field(default_factory=dict)
+    tries: Mapping[TransactionId, FailedAttempts] = msgspec.field(default_factory=dict)
     """The failed attempts so far to finish each unfinished transaction."""
     ended: float = 0.0
     """When the sweep finished, in seconds of `CoordinatorStats.clock`."""
@@ -91,22 +91,22 @@ class Round(msgspec.Struct):
         return not (self.in_doubt or self.unreachable or self.unreadable)
 
 
-class Recovery:
+class RecoveryLoop:
     """Sweeps the participants of one open coordinator.
 
     `unreachable` maps the participants that could not be opened to the reasons. Every sweep reports
     them.
     """
 
-    def __init__(self, engine: Engine, unreachable: Mapping[str, str]) -> None:
+    def __init__(self, engine: TransactionEngine, unreachable: Mapping[str, str]) -> None:
         self.unreachable = unreachable
         self._engine = engine
-        self._watch = Watch(engine.settings.timeout_max)
-        self._kept_house = float("-inf")
+        self._tracker = InDoubtTracker(engine.settings.timeout_max)
+        self._housekeeping_at = float("-inf")
         self._alive: set[MemberId] = set()
-        self.latest: Round | None = None
+        self.latest: SweepResult | None = None
         """The result of the last completed sweep."""
-        self._story = SweepStory()
+        self._logger = RecoveryLogger()
         self._promotions: list[Incident] = []
 
     async def run(self) -> None:
@@ -114,30 +114,30 @@ class Recovery:
 
         A failed sweep is logged, and the next one retries.
         """
-        self._engine.sweeps = True
-        shares = Shares(self._engine.member)
+        self._engine.runs_recovery = True
+        shares = RecoveryAssignment(self._engine.member)
         while True:
             for name, reason in self.unreachable.items():
-                self._story.complain(name, reason, participant=name)
+                self._logger.warn(name, reason, participant=name)
             try:
-                await self.round(seconds=DRIVING_SECONDS, shares=shares)
-                self._story.settled("the log")
+                await self.sweep(seconds=RECOVERY_WAIT_SECONDS, shares=shares)
+                self._logger.clear_warning("the log")
             except LogUnavailable as error:
-                self._story.complain("the log", str(error))
+                self._logger.warn("the log", str(error))
             except Exception as error:
                 message = "a round of the sweep failed"
                 log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
             interval = self._engine.settings.sweep_interval
-            await until_one_dies(self._engine.living, self._alive, interval)
+            await wait_for_member_failure(self._engine.live_member_ids, self._alive, interval)
 
-    async def round(
+    async def sweep(
         self,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         *,
         dry_run: bool = False,
         seconds: float | None = None,
-        shares: Shares | None = None,
-    ) -> Round:
+        shares: RecoveryAssignment | None = None,
+    ) -> SweepResult:
         """Run one sweep.
 
         Args:
@@ -149,10 +149,10 @@ class Recovery:
         Raises:
             LogUnavailable: The log did not respond. No outcome was presumed.
         """
-        stats = self._engine.measures
+        stats = self._engine.stats
         started = stats.clock()
         try:
-            report = await self._round(progress, dry_run, seconds, shares)
+            report = await self._sweep(progress, dry_run, seconds, shares)
         except Exception:
             stats.sweep_failures += 1
             raise
@@ -161,20 +161,22 @@ class Recovery:
         self.latest = report
         return report
 
-    async def _round(
+    async def _sweep(
         self,
-        progress: Progress | None,
+        progress: ProgressCallback | None,
         dry_run: bool,
         seconds: float | None,
-        shares: Shares | None,
-    ) -> Round:
-        engine, report = self._engine, Round(unreachable=dict(self.unreachable))
-        await engine.write_marks()  # or our own finished transactions look unfinished
+        shares: RecoveryAssignment | None,
+    ) -> SweepResult:
+        engine, report = self._engine, SweepResult(unreachable=dict(self.unreachable))
+        await engine.flush_completions()  # or our own finished transactions look unfinished
         # Reading the members gets costlier with cluster size, and most sweeps do not need them.
         clock = asyncio.get_running_loop().time
-        is_housekeeping_due = not dry_run and clock() - self._kept_house >= HOUSEKEEPING_SECONDS
-        await (engine.alive() if is_housekeeping_due else engine.living())
-        members_before, promotions = engine.known, self._promotions
+        is_housekeeping_due = (
+            not dry_run and clock() - self._housekeeping_at >= HOUSEKEEPING_SECONDS
+        )
+        await (engine.read_members() if is_housekeeping_due else engine.live_member_ids())
+        members_before, promotions = engine.known_members, self._promotions
         report.incidents = list(await engine.log.incidents())
         quarantined = {incident.gid for incident in report.incidents}
         started_ms = smallest_clock_ms(members_before, now_ms())
@@ -194,9 +196,9 @@ class Recovery:
             if transaction not in prepared_ids and _is_parked(record, quarantined)
         }
         # Read the members again, so that one that has just joined is not presumed dead.
-        alive = await engine.alive() if seen or records else engine.known
-        engine.members_seen, self._alive = max(len(alive), 1), {*members_before, *alive}
-        cases = self._watch.judge(
+        alive = await engine.read_members() if seen or records else engine.known_members
+        engine.member_count, self._alive = max(len(alive), 1), {*members_before, *alive}
+        cases = self._tracker.select_cases(
             now=clock(),
             alive=alive,
             seen=seen,
@@ -204,64 +206,71 @@ class Recovery:
             driven_here=engine.drivers.keys() | report.unreadable.keys() | parked,
         )
         if shares is not None:
-            cases = shares.first(cases, alive)
+            cases = shares.select_own(cases, alive)
         report.in_doubt = set(prepared_ids)
         report.in_doubt |= {t for t, r in records.items() if not r.finished and t not in parked}
         report.cases = cases
-        self._story.sights(seen, records, report.in_doubt - engine.drivers.keys())
+        self._logger.log_new_transactions(seen, records, report.in_doubt - engine.drivers.keys())
         if not dry_run:
-            self._story.driven(cases, alive)
+            self._logger.log_recovering(cases, alive)
             await self._drive(cases, report, progress, seconds)
-            report.in_doubt |= seen_twice(seen)
+            report.in_doubt |= find_duplicated(seen)
             # The horizon may pass an unreadable record, because the record stays stored below it.
             readable = {
                 name: [b for b in branches if b.xid.transaction not in report.unreadable]
                 for name, branches in prepared.items()
             }
             if is_housekeeping_due:
-                self._kept_house = clock()
-                await self._keep_house(members_before, readable, records, started_ms)
+                self._housekeeping_at = clock()
+                await self._run_housekeeping(members_before, readable, records, started_ms)
         # A promotion may have added incidents for the branches that it lost.
         promoted, report.promotions = self._promotions != promotions, self._promotions
         if cases or promoted:
             report.incidents = list(await engine.log.incidents())
-        report.places = places_of(report.in_doubt, seen, records)
-        self._story.settled_but(report.in_doubt | report.unreadable.keys())
-        report.tries = self._story.tries
+        report.places = group_by_participant(report.in_doubt, seen, records)
+        self._logger.retain_failures(report.in_doubt | report.unreadable.keys())
+        report.tries = self._logger.failed_attempts
         return report
 
     # Observing.
 
-    async def _scan_participants(self, report: Round) -> dict[str, list[Branch]]:
+    async def _scan_participants(self, report: SweepResult) -> dict[str, list[Branch]]:
         prepared, failures = await scan_participants(self._engine)
         report.unreachable.update(failures)
         for name, reason in failures.items():
-            self._story.complain(name, f"cannot list its branches: {reason}", participant=name)
+            self._logger.warn(name, f"cannot list its branches: {reason}", participant=name)
         for name in prepared:
-            self._story.settled(name)
+            self._logger.clear_warning(name)
         return prepared
 
     async def _read_records(
-        self, seen: Iterable[Branch], report: Round
-    ) -> dict[TransactionId, Record]:
+        self, seen: Iterable[Branch], report: SweepResult
+    ) -> dict[TransactionId, DecisionRecord]:
         """Read all unfinished records, and the records of the branches in `seen`."""
         log = self._engine.log
-        records: dict[TransactionId, Record] = {}
-        async for record in every_record(log):
-            self._sort(record, records, report)
+        records: dict[TransactionId, DecisionRecord] = {}
+        async for record in scan_all_records(log):
+            self._collect_record(record, records, report)
         known = records.keys() | report.unreadable.keys() | self._engine.drivers.keys()
         others = {branch.xid.transaction for branch in seen} - known
-        for stored in await asyncio.gather(*(read_one(log, transaction) for transaction in others)):
+        for stored in await asyncio.gather(
+            *(read_record(log, transaction) for transaction in others)
+        ):
             if stored is not None:
-                self._sort(stored, records, report)
+                self._collect_record(stored, records, report)
         return records
 
-    def _sort(
-        self, record: Record | Unreadable, records: dict[TransactionId, Record], report: Round
+    def _collect_record(
+        self,
+        record: DecisionRecord | UndecodableRecord,
+        records: dict[TransactionId, DecisionRecord],
+        report: SweepResult,
     ) -> None:
-        if isinstance(record, Unreadable):
-            report.unreadable[record.transaction] = record.why
-            self._story.complain_of(record.transaction, f"its record cannot be read: {record.why}")
+        if isinstance(record, UndecodableRecord):
+            report.unreadable[record.transaction] = record.reason
+            self._logger.record_failure(
+                record.transaction, f"its record cannot be read: {record.reason}"
+            )
         else:
             records[record.transaction] = record
 
@@ -269,12 +278,12 @@ class Recovery:
 
     async def _drive(
         self,
-        cases: list[Case],
-        report: Round,
-        progress: Progress | None,
+        cases: list[RecoveryCase],
+        report: SweepResult,
+        progress: ProgressCallback | None,
         seconds: float | None,
     ) -> None:
-        semaphore = asyncio.Semaphore(DRIVEN_AT_ONCE)
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_RECOVERIES)
         done = 0
         participants, timeout = self._engine.participants, self._engine.settings.scan_timeout
         unlisted = {
@@ -282,19 +291,19 @@ class Recovery:
             for name, reason in report.unreachable.items()
         }
 
-        async def drive_case(case: Case) -> None:
+        async def drive_case(case: RecoveryCase) -> None:
             nonlocal done
             async with semaphore:
                 try:
                     await self._drive_one(case, report, unlisted, seconds)
                 except Exception as error:
                     # One transaction that cannot be driven must not stop the others.
-                    self._story.complain_of(case.transaction, f"cannot be driven: {error}")
+                    self._logger.record_failure(case.transaction, f"cannot be driven: {error}")
             done += 1
             if progress is not None:
                 progress(done, len(cases))
 
-        def needs_unlisted(case: Case) -> bool:
+        def needs_unlisted(case: RecoveryCase) -> bool:
             named = () if case.record is None else case.record.decision.named
             return any(branch.participant in unlisted for branch in named)
 
@@ -303,8 +312,8 @@ class Recovery:
 
     async def _drive_one(
         self,
-        case: Case,
-        report: Round,
+        case: RecoveryCase,
+        report: SweepResult,
         unlisted: Mapping[str, UnlistedParticipant],
         seconds: float | None,
     ) -> None:
@@ -322,9 +331,11 @@ class Recovery:
             log_args = logger, logging.INFO, case.transaction
             log_transaction(*log_args, "recovered", "recovered: %s", outcome, outcome=outcome)
         else:
-            self._story.complain_of(case.transaction, f"not ended yet: {_why_left(driver)}")
+            self._logger.record_failure(
+                case.transaction, f"not ended yet: {_describe_unfinished(driver)}"
+            )
 
-    async def _quarantine(self, case: Case, report: Round) -> None:
+    async def _quarantine(self, case: RecoveryCase, report: SweepResult) -> None:
         """Quarantine the still prepared branches of a transaction that the log has purged."""
         for branch in case.branches:
             participant = self._engine.participants.get(branch.participant)
@@ -346,16 +357,16 @@ class Recovery:
             message = "quarantined: prepared in %s, but the log has forgotten it"
             log_branch(*log_args, "quarantined", message)
             report.quarantined += 1
-            self._engine.measures.quarantined += 1
+            self._engine.stats.quarantined += 1
         report.in_doubt.discard(case.transaction)
 
     # Housekeeping.
 
-    async def _keep_house(
+    async def _run_housekeeping(
         self,
-        alive: Mapping[MemberId, Beat],
+        alive: Mapping[MemberId, Heartbeat],
         prepared: dict[str, list[Branch]],
-        records: dict[TransactionId, Record],
+        records: dict[TransactionId, DecisionRecord],
         started_ms: int,
     ) -> None:
         engine, log, settings = self._engine, self._engine.log, self._engine.settings
@@ -363,16 +374,16 @@ class Recovery:
         await engine.refresh_clock()
         started_ms = min(started_ms, engine.clock.expiry_ms())
         for name, branches in prepared.items():
-            watermark = clear_mark(
-                began_ms=started_ms,
+            watermark = low_watermark(
+                started_ms=started_ms,
                 retention_ms=retention_ms,
                 alive=alive,
                 seen=branches,
                 records=records,
             )
             await log.swept(name, watermark, started_ms)
-        self._promotions = await look_for_older_copies(engine, prepared)
-        newest = max([engine.newest, *records])
+        self._promotions = await detect_restores(engine, prepared)
+        newest = max([engine.newest_id, *records])
         candidate = horizon_candidate(
             retention_ms=retention_ms,
             absence_limit_ms=int(settings.absence_limit * 1000),
@@ -388,17 +399,19 @@ class Recovery:
             log_event(logger, logging.DEBUG, "horizon", message, engine.horizon, **fields)
         claims_before_ms = started_ms - int(settings.key_retention * 1000)
         purged = 0
-        for _ in range(FORGOTTEN_PAGES_MOST):  # in pages, since each one blocks other log users
-            count = await log.forget(PAGE, claims_before_ms=claims_before_ms)
+        for _ in range(MAX_PURGE_PAGES):  # in pages, since each one blocks other log users
+            count = await log.forget(PAGE_SIZE, claims_before_ms=claims_before_ms)
             purged += count
-            if count < PAGE:
+            if count < PAGE_SIZE:
                 break
         if purged:
             message = "%d finished records were forgotten"
             log_event(logger, logging.DEBUG, "forgotten", message, purged, count=purged)
 
 
-async def scan_participants(engine: Engine) -> tuple[dict[str, list[Branch]], dict[str, str]]:
+async def scan_participants(
+    engine: TransactionEngine,
+) -> tuple[dict[str, list[Branch]], dict[str, str]]:
     """List each participant's prepared branches. Return them, and the errors, by name."""
     participants = list(engine.participants.values())
     scans = await asyncio.gather(
@@ -414,24 +427,34 @@ async def scan_participants(engine: Engine) -> tuple[dict[str, list[Branch]], di
     return prepared, failures
 
 
-async def read_one(log: Log, transaction: TransactionId) -> Record | Unreadable | None:
+async def read_record(
+    log: Log, transaction: TransactionId
+) -> DecisionRecord | UndecodableRecord | None:
     """Read a transaction's record, if any. Raises `LogUnavailable` if the log does not respond."""
     try:
         return (await log.read(transaction)).record
     except RecordUnreadable as error:
-        return Unreadable(transaction, str(error))
+        return UndecodableRecord(transaction, str(error))
 
 
-async def _scan(engine: Engine, participant: Participant) -> list[Branch]:
+async def _scan(engine: TransactionEngine, participant: Participant) -> list[Branch]:
     async with asyncio.timeout(engine.settings.scan_timeout):
         return list(await participant.recover())
 
 
-def _is_parked(record: Record, incidents: set[str]) -> bool:
+def _is_parked(record: DecisionRecord, incidents: set[str]) -> bool:
     """Return True if every unfinished branch of the record is waiting for an operator."""
     unfinished = [b for b in record.decision.branches if b.id not in record.ended]
     return bool(unfinished) and all(str(branch.xid) in incidents for branch in unfinished)
 
 
-def _why_left(driver: Driver) -> str:
-    return "; ".join(sorted(driver.left)) or driver.broken or f"left while {driver.core.phase}"
+def _describe_unfinished(driver: TransactionDriver) -> str:
+    return (
+        "; ".join(sorted(driver.abandoned_reasons))
+        or driver.fatal_error
+        or f"left while {driver.core.phase}"
+    )
+
+
+# Aliases for the names of earlier releases.
+Round = SweepResult

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal
 from syncpoint.coordinator.model import ABORT, Outcome, Status, TransactionId, Verdict
 from syncpoint.coordinator.runtime.logs import log_transaction
@@ -12,28 +12,32 @@ from syncpoint.coordinator.runtime.logs import log_transaction
 logger = logging.getLogger("syncpoint.coordinator")
 
 
-_UNRECORDED = {
+_STATUS_BY_OUTCOME = {
     Outcome.COMMITTED: Status.COMMITTED,
     Outcome.ABORTED: Status.ABORTED,
     Outcome.UNKNOWN: Status.UNDECIDED,
 }
 
 
-async def status(engine: Engine, transaction: TransactionId) -> Status:
+async def get_status(engine: TransactionEngine, transaction: TransactionId) -> Status:
     """Return the status from the log or from local knowledge. See `Coordinator.status`."""
-    outcome = engine.unrecorded(transaction)
-    return await _recorded(engine.log, transaction) if outcome is None else _UNRECORDED[outcome]
+    outcome = engine.get_unrecorded_outcome(transaction)
+    return (
+        await _read_status(engine.log, transaction)
+        if outcome is None
+        else _STATUS_BY_OUTCOME[outcome]
+    )
 
 
-async def abort(engine: Engine, transaction: TransactionId) -> Status:
+async def request_abort(engine: TransactionEngine, transaction: TransactionId) -> Status:
     """Propose abort and return the resulting status. See `Coordinator.abort`."""
-    outcome = engine.unrecorded(transaction)
+    outcome = engine.get_unrecorded_outcome(transaction)
     if outcome is not None:
-        result = _UNRECORDED[outcome]
+        result = _STATUS_BY_OUTCOME[outcome]
     elif isinstance(await engine.log.propose(Proposal(transaction, ABORT)), BelowHorizon):
         result = Status.FORGOTTEN
     else:
-        result = await _recorded(engine.log, transaction)
+        result = await _read_status(engine.log, transaction)
     message = "abort() was called with its id; the transaction is now: %s"
     log_transaction(
         logger, logging.INFO, transaction, "abort-asked", message, result, status=result
@@ -41,7 +45,7 @@ async def abort(engine: Engine, transaction: TransactionId) -> Status:
     return result
 
 
-async def _recorded(log: Log, transaction: TransactionId) -> Status:
+async def _read_status(log: Log, transaction: TransactionId) -> Status:
     reading = await log.read(transaction)
     if reading.record is None:
         is_purged = transaction < reading.horizon

@@ -17,8 +17,8 @@ from hashlib import sha256
 
 import msgspec
 
-from syncpoint.coordinator.log.base import Record, Resource
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.log.base import DecisionRecord, RegisteredResource
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -30,27 +30,27 @@ from syncpoint.coordinator.model import (
 )
 
 
-class Case(msgspec.Struct, frozen=True):
+class RecoveryCase(msgspec.Struct, frozen=True):
     """A transaction to recover, with the branches seen prepared and its record, if any."""
 
     transaction: TransactionId
     branches: tuple[Branch, ...]
-    record: Record | None
+    record: DecisionRecord | None
 
 
-class _Sighting(msgspec.Struct):
+class _Observation(msgspec.Struct):
     """What earlier sweeps have observed of one transaction."""
 
     first_seen: float
-    rounds: int
-    beats: dict[MemberId, int]
+    sweeps: int
+    heartbeat_counts: dict[MemberId, int]
     """Each member's heartbeat count when the transaction was first seen, or last published."""
     seconds_left: float | None = None
     """The remaining time that its owner first published, if it ever did."""
     published: bool = False
 
 
-class Watch:
+class InDoubtTracker:
     """Tracks unfinished transactions across sweeps, and selects those to recover.
 
     `timeout_max` is the largest transaction timeout in the cluster, in seconds.
@@ -58,17 +58,17 @@ class Watch:
 
     def __init__(self, timeout_max: float) -> None:
         self._timeout_max = timeout_max
-        self._sightings: dict[TransactionId, _Sighting] = {}
+        self._observations: dict[TransactionId, _Observation] = {}
 
-    def judge(
+    def select_cases(
         self,
         *,
         now: float,
-        alive: Mapping[MemberId, Beat],
+        alive: Mapping[MemberId, Heartbeat],
         seen: Iterable[Branch],
-        records: Mapping[TransactionId, Record],
+        records: Mapping[TransactionId, DecisionRecord],
         driven_here: Collection[TransactionId],
-    ) -> list[Case]:
+    ) -> list[RecoveryCase]:
         """Record one sweep's observations, and return the cases to recover now, oldest first.
 
         `now` is this process's monotonic time in seconds. `records` holds the records of all
@@ -79,29 +79,29 @@ class Watch:
             branches.setdefault(branch.xid.transaction, {}).setdefault(branch.id, branch)
         unfinished = {t for t, record in records.items() if not record.finished}
         candidates = (branches.keys() | unfinished) - set(driven_here)
-        self._sightings = {
-            transaction: self._sight(transaction, now, alive) for transaction in candidates
+        self._observations = {
+            transaction: self._observe(transaction, now, alive) for transaction in candidates
         }
         cases = []
         for transaction in sorted(candidates):
             prepared = tuple(branches.get(transaction, {}).values())
             record = records.get(transaction)
             if self._is_due(transaction, prepared, record, now, alive):
-                cases.append(Case(transaction, prepared, record))
+                cases.append(RecoveryCase(transaction, prepared, record))
         return cases
 
-    def _sight(
-        self, transaction: TransactionId, now: float, alive: Mapping[MemberId, Beat]
-    ) -> _Sighting:
+    def _observe(
+        self, transaction: TransactionId, now: float, alive: Mapping[MemberId, Heartbeat]
+    ) -> _Observation:
         counts = {member: heartbeat.count for member, heartbeat in alive.items()}
-        observation = self._sightings.get(transaction)
+        observation = self._observations.get(transaction)
         if observation is None:
-            observation = _Sighting(now, 0, counts)
-        observation.rounds += 1
+            observation = _Observation(now, 0, counts)
+        observation.sweeps += 1
         seconds_left = _published_seconds_left(transaction, alive)
         observation.published = seconds_left is not None
         if observation.published:
-            observation.beats = counts
+            observation.heartbeat_counts = counts
             if observation.seconds_left is None:
                 observation.seconds_left = seconds_left
         return observation
@@ -110,15 +110,15 @@ class Watch:
         self,
         transaction: TransactionId,
         branches: tuple[Branch, ...],
-        record: Record | None,
+        record: DecisionRecord | None,
         now: float,
-        alive: Mapping[MemberId, Beat],
+        alive: Mapping[MemberId, Heartbeat],
     ) -> bool:
-        observation = self._sightings[transaction]
-        owners = owners_of(branches, record)
+        observation = self._observations[transaction]
+        owners = get_owners(branches, record)
         if not owners & alive.keys():
             return True
-        if observation.rounds < 2:
+        if observation.sweeps < 2:
             return False
         return record is not None or not self._is_live(transaction, owners, now, alive)
 
@@ -127,31 +127,32 @@ class Watch:
         transaction: TransactionId,
         owners: set[MemberId],
         now: float,
-        alive: Mapping[MemberId, Beat],
+        alive: Mapping[MemberId, Heartbeat],
     ) -> bool:
-        observation = self._sightings[transaction]
+        observation = self._observations[transaction]
         limit = self._timeout_max if observation.seconds_left is None else observation.seconds_left
         if now - observation.first_seen >= limit:
             return False
         # A member publishes each transaction that is older than a second. Three heartbeats after
         # the observation that do not list it mean that its owner no longer drives it.
         heartbeats_since = [
-            alive[owner].count - observation.beats.get(owner, 0) for owner in owners & alive.keys()
+            alive[owner].count - observation.heartbeat_counts.get(owner, 0)
+            for owner in owners & alive.keys()
         ]
         return observation.published or min(heartbeats_since) < 3
 
 
-def owners_of(branches: tuple[Branch, ...], record: Record | None) -> set[MemberId]:
+def get_owners(branches: tuple[Branch, ...], record: DecisionRecord | None) -> set[MemberId]:
     """Return the members that prepared `branches` or, if there are none, the record's branches."""
     named = () if record is None else record.decision.named
     return {branch.xid.member for branch in branches or named}
 
 
-TAKEN_OVER_AFTER_ROUNDS = 3
+TAKEOVER_AFTER_SWEEPS = 3
 """The number of sweeps after which any member recovers a case assigned to another."""
 
 
-class Shares:
+class RecoveryAssignment:
     """Divides the transactions of dead members among the live ones, to avoid duplicate work.
 
     Every member computes the same recoverer for a transaction without communicating. That member
@@ -161,26 +162,30 @@ class Shares:
 
     def __init__(self, member: MemberId) -> None:
         self._member = member
-        self._rounds: dict[TransactionId, int] = {}
+        self._sweeps_seen: dict[TransactionId, int] = {}
 
-    def first(self, cases: Iterable[Case], alive: Mapping[MemberId, Beat]) -> list[Case]:
+    def select_own(
+        self, cases: Iterable[RecoveryCase], alive: Mapping[MemberId, Heartbeat]
+    ) -> list[RecoveryCase]:
         """Count one sweep, and return the cases that this member must recover now, in order."""
         cases = tuple(cases)
-        self._rounds = {
-            case.transaction: self._rounds.get(case.transaction, 0) + 1
+        self._sweeps_seen = {
+            case.transaction: self._sweeps_seen.get(case.transaction, 0) + 1
             for case in cases
-            if not owners_of(case.branches, case.record) & alive.keys()
+            if not get_owners(case.branches, case.record) & alive.keys()
         }
         return [
             case
             for case in cases
-            if self._rounds.get(case.transaction, TAKEN_OVER_AFTER_ROUNDS)
-            >= TAKEN_OVER_AFTER_ROUNDS
-            or heir_of(case, alive, self._member) == self._member
+            if self._sweeps_seen.get(case.transaction, TAKEOVER_AFTER_SWEEPS)
+            >= TAKEOVER_AFTER_SWEEPS
+            or choose_recoverer(case, alive, self._member) == self._member
         ]
 
 
-def heir_of(case: Case, alive: Mapping[MemberId, Beat], member: MemberId) -> MemberId:
+def choose_recoverer(
+    case: RecoveryCase, alive: Mapping[MemberId, Heartbeat], member: MemberId
+) -> MemberId:
     """Return the live member that recovers a dead member's transaction first.
 
     The candidates are the members that sweep one of its participants, plus `member`, which has seen
@@ -200,7 +205,7 @@ def heir_of(case: Case, alive: Mapping[MemberId, Beat], member: MemberId) -> Mem
 
 
 def _published_seconds_left(
-    transaction: TransactionId, alive: Mapping[MemberId, Beat]
+    transaction: TransactionId, alive: Mapping[MemberId, Heartbeat]
 ) -> float | None:
     for heartbeat in alive.values():
         for in_flight in heartbeat.in_flight:
@@ -209,7 +214,7 @@ def _published_seconds_left(
     return None
 
 
-def seen_twice(seen: Iterable[Branch]) -> set[TransactionId]:
+def find_duplicated(seen: Iterable[Branch]) -> set[TransactionId]:
     """Return the transactions with a branch prepared twice, because a database was cloned."""
     known: set[BranchId] = set()
     duplicated = set()
@@ -220,10 +225,10 @@ def seen_twice(seen: Iterable[Branch]) -> set[TransactionId]:
     return duplicated
 
 
-def places_of(
+def group_by_participant(
     in_doubt: Set[TransactionId],
     seen: Iterable[Branch],
-    records: Mapping[TransactionId, Record],
+    records: Mapping[TransactionId, DecisionRecord],
 ) -> dict[str, set[TransactionId]]:
     """Group in-doubt transactions by the participants where they are prepared or unfinished."""
     by_participant: dict[str, set[TransactionId]] = {}
@@ -240,7 +245,7 @@ def places_of(
     return by_participant
 
 
-def smallest_clock_ms(alive: Mapping[MemberId, Beat], now_ms: int) -> int:
+def smallest_clock_ms(alive: Mapping[MemberId, Heartbeat], now_ms: int) -> int:
     """Return the earliest clock among the live members and this process, which may not be one.
 
     A sweep uses this time throughout. With its own clock, it could declare a range of ids clear
@@ -250,13 +255,13 @@ def smallest_clock_ms(alive: Mapping[MemberId, Beat], now_ms: int) -> int:
     return min([now_ms, *(heartbeat.clock_ms for heartbeat in alive.values())])
 
 
-def clear_mark(
+def low_watermark(
     *,
-    began_ms: int,
+    started_ms: int,
     retention_ms: int,
-    alive: Mapping[MemberId, Beat],
+    alive: Mapping[MemberId, Heartbeat],
     seen: Iterable[Branch],
-    records: Mapping[TransactionId, Record],
+    records: Mapping[TransactionId, DecisionRecord],
 ) -> TransactionId:
     """Return the id below which a complete scan of one resource found nothing needing a decision.
 
@@ -269,14 +274,14 @@ def clear_mark(
     individually, so one dead database never blocks purging. Branches of a delegated decision lower
     it until the verdict is commit, because nothing retains the record after an abort.
     """
-    watermark = min([id_floor(began_ms - retention_ms), *_undecided(alive)])
+    watermark = min([id_floor(started_ms - retention_ms), *_undecided_in_flight(alive)])
     for branch in seen:
-        if not _is_kept_for(branch, records.get(branch.xid.transaction)):
+        if not _retains_record(branch, records.get(branch.xid.transaction)):
             watermark = min(watermark, branch.xid.transaction)
     return watermark
 
 
-def _is_kept_for(branch: Branch, record: Record | None) -> bool:
+def _retains_record(branch: Branch, record: DecisionRecord | None) -> bool:
     """Return True if the record is retained, regardless of the horizon, until the branch ends."""
     if record is None or Verdict.COMMIT not in (record.decision.verdict, record.answer):
         return False
@@ -289,9 +294,9 @@ def horizon_candidate(
     retention_ms: int,
     absence_limit_ms: int,
     now_ms: int,
-    alive: Mapping[MemberId, Beat],
+    alive: Mapping[MemberId, Heartbeat],
     newest_seen: TransactionId,
-    resources: Iterable[Resource],
+    resources: Iterable[RegisteredResource],
 ) -> TransactionId:
     """Return the id to which the horizon may advance now. The log never lowers it.
 
@@ -302,7 +307,7 @@ def horizon_candidate(
     """
     smallest_ms = smallest_clock_ms(alive, now_ms)
     bounds = [id_floor(smallest_ms - retention_ms), newest_seen]
-    bounds += _undecided(alive)
+    bounds += _undecided_in_flight(alive)
     bounds += [
         resource.clear
         for resource in resources
@@ -311,7 +316,7 @@ def horizon_candidate(
     return min(bounds)
 
 
-def _undecided(alive: Mapping[MemberId, Beat]) -> list[TransactionId]:
+def _undecided_in_flight(alive: Mapping[MemberId, Heartbeat]) -> list[TransactionId]:
     """Return the in-flight transactions except committing ones, whose records are retained."""
     return [
         entry.transaction

@@ -11,62 +11,62 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.engine.sweep import Case, owners_of
-from syncpoint.coordinator.log.base import Record
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.engine.sweep import RecoveryCase, get_owners
+from syncpoint.coordinator.log.base import DecisionRecord
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import Branch, MemberId, TransactionId
 from syncpoint.coordinator.runtime.logs import log_event, log_transaction
 
 logger = logging.getLogger("syncpoint.recovery")
 
 
-class Tries(msgspec.Struct):
+class FailedAttempts(msgspec.Struct):
     """How often this process failed to finish a transaction, and the latest reason."""
 
     count: int = 0
     why: str = ""
 
 
-class SweepStory:
+class RecoveryLogger:
     """Logs recovery events, and suppresses those that it has already logged."""
 
     def __init__(self) -> None:
-        self.tries: dict[TransactionId, Tries] = {}
+        self.failed_attempts: dict[TransactionId, FailedAttempts] = {}
         """The failed attempts for each transaction that is still unfinished."""
-        self._complained: dict[str, str] = {}
-        self._sighted: Set[TransactionId] = set()
+        self._last_warnings: dict[str, str] = {}
+        self._previously_seen: Set[TransactionId] = set()
 
-    def complain(self, subject: str, reason: str, **fields: Any) -> None:
+    def warn(self, subject: str, reason: str, **fields: Any) -> None:
         """Warn once for each new reason, so that a long outage does not fill the disk."""
-        if self._complained.get(subject) != reason:
-            self._complained[subject] = reason
+        if self._last_warnings.get(subject) != reason:
+            self._last_warnings[subject] = reason
             _warn(subject, reason, **fields)
 
-    def settled(self, subject: str) -> None:
+    def clear_warning(self, subject: str) -> None:
         """Note that a problem is resolved, so that its next occurrence is logged again."""
-        self._complained.pop(subject, None)
+        self._last_warnings.pop(subject, None)
 
-    def complain_of(self, transaction: TransactionId, reason: str) -> None:
+    def record_failure(self, transaction: TransactionId, reason: str) -> None:
         """Count a failed attempt to finish a transaction, and warn if the reason has changed."""
-        attempts = self.tries.setdefault(transaction, Tries())
+        attempts = self.failed_attempts.setdefault(transaction, FailedAttempts())
         previous, attempts.why = attempts.why, reason
         attempts.count += 1
         if previous != reason:
             _warn(f"transaction {transaction}", reason, transaction=transaction)
 
-    def settled_but(self, unfinished: Set[TransactionId]) -> None:
+    def retain_failures(self, unfinished: Set[TransactionId]) -> None:
         """Discard the failed attempts of all transactions that are not in `unfinished`."""
-        if self.tries:
-            self.tries = {
+        if self.failed_attempts:
+            self.failed_attempts = {
                 transaction: attempts
-                for transaction, attempts in self.tries.items()
+                for transaction, attempts in self.failed_attempts.items()
                 if transaction in unfinished
             }
 
-    def sights(
+    def log_new_transactions(
         self,
         seen: Iterable[Branch],
-        records: Mapping[TransactionId, Record],
+        records: Mapping[TransactionId, DecisionRecord],
         elsewhere: Set[TransactionId],
     ) -> None:
         """Log the transactions that are not driven here and that the previous sweep did not see."""
@@ -75,7 +75,7 @@ class SweepStory:
         prepared: dict[TransactionId, list[str]] = {}
         for branch in seen:
             prepared.setdefault(branch.xid.transaction, []).append(branch.participant)
-        for transaction in sorted(elsewhere - self._sighted):
+        for transaction in sorted(elsewhere - self._previously_seen):
             names = sorted(prepared.get(transaction, ()))
             record = records.get(transaction)
             verdict = None if record is None else record.answer or record.decision.verdict
@@ -85,14 +85,16 @@ class SweepStory:
             log_transaction(
                 logger, logging.DEBUG, transaction, "seen", message, *arguments, **fields
             )
-        self._sighted = elsewhere
+        self._previously_seen = elsewhere
 
-    def driven(self, cases: Iterable[Case], alive: Mapping[MemberId, Beat]) -> None:
+    def log_recovering(
+        self, cases: Iterable[RecoveryCase], alive: Mapping[MemberId, Heartbeat]
+    ) -> None:
         """Log each transaction that is about to be recovered, with the reason."""
         if not logger.isEnabledFor(logging.DEBUG):
             return
         for case in cases:
-            reason = _why_due(case, alive)
+            reason = _describe_recovery_reason(case, alive)
             log_args = logger, logging.DEBUG, case.transaction
             log_transaction(*log_args, "driven", "is being recovered: %s", reason, reason=reason)
 
@@ -103,9 +105,9 @@ def _warn(subject: str, reason: str, **fields: Any) -> None:
     )
 
 
-def _why_due(case: Case, alive: Mapping[MemberId, Beat]) -> str:
+def _describe_recovery_reason(case: RecoveryCase, alive: Mapping[MemberId, Heartbeat]) -> str:
     """Describe why the recovery rules selected this transaction."""
-    if not owners_of(case.branches, case.record) & alive.keys():
+    if not get_owners(case.branches, case.record) & alive.keys():
         return "its owner is dead"
     if case.record is not None:
         return "its decision is recorded, and not all of its branches have ended"

@@ -13,13 +13,12 @@ from typing import Any
 from syncpoint.coordinator.errors import OutcomeUnknown
 from syncpoint.coordinator.events import (
     Action,
-    Answered,
     AskLastResource,
-    Carry,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitOnePhase,
     CommitRequested,
+    CommitWithDecision,
     Decide,
     Decided,
     Enlisted,
@@ -27,30 +26,31 @@ from syncpoint.coordinator.events import (
     Finished,
     NotRecorded,
     Prepare,
+    ProposalRejected,
     Published,
     RecordAnswer,
-    Refused,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
+    BranchOutcome,
     Claim,
     Decision,
-    Ending,
     Outcome,
     Phase,
     Verdict,
     Vote,
 )
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from syncpoint.coordinator.runtime.logs import (
     branch_fields,
-    kind_of,
+    describe_error_type,
+    format_traceback_locations,
     log_transaction,
-    raised_at,
     retry_level,
 )
 
@@ -58,113 +58,121 @@ logger = logging.getLogger("syncpoint.driver")
 
 DEBUG = logging.DEBUG
 
-_CAN_ABORT = (Phase.ACTIVE, Phase.PREPARING, Phase.COMMIT_PROPOSED, Phase.IN_DOUBT)
-THE_LOG = "the log"
+_ABORTABLE_PHASES = (Phase.ACTIVE, Phase.PREPARING, Phase.COMMIT_PROPOSED, Phase.IN_DOUBT)
+LOG_TARGET = "the log"
 
 
-class Story:
+class TransactionLogger:
     """Logs the problems of one transaction, with its id on every record."""
 
-    def __init__(self, core: Transaction) -> None:
+    def __init__(self, core: TransactionStateMachine) -> None:
         self._core = core
 
-    def say(
+    def log(
         self, level: int, event_name: str, message: str, *arguments: object, **fields: Any
     ) -> None:
         log_transaction(logger, level, self._core.id, event_name, message, *arguments, **fields)
 
     def abort_requested(self, level: int, reason: str) -> None:
         """Log an abort request unless it is too late. Call before posting the event."""
-        if self._core.phase in _CAN_ABORT:
-            self.say(level, "abort-requested", "abort requested: %s", reason, reason=reason)
+        if self._core.phase in _ABORTABLE_PHASES:
+            self.log(level, "abort-requested", "abort requested: %s", reason, reason=reason)
 
-    def no_answer(self, branch: Branch, error: Exception) -> None:
+    def prepare_failed(self, branch: Branch, error: Exception) -> None:
         """Log a failed prepare. The error's text is omitted, because it may quote user data."""
-        message, kind = "%s did not answer prepare: %s", kind_of(error)
-        fields = {**branch_fields(branch), "error": kind, "place": raised_at(error)}
-        self.say(logging.WARNING, "no-answer", message, branch.participant, kind, **fields)
+        message, kind = "%s did not answer prepare: %s", describe_error_type(error)
+        fields = {
+            **branch_fields(branch),
+            "error": kind,
+            "place": format_traceback_locations(error),
+        }
+        self.log(logging.WARNING, "no-answer", message, branch.participant, kind, **fields)
 
-    def not_at_once(self, branch: Branch, error: Exception) -> None:
+    def fast_path_failed(self, branch: Branch, error: Exception) -> None:
         """Log a participant's bug on the fast path. The driver falls back to the regular path."""
-        kind, location = kind_of(error), raised_at(error)
+        kind, location = describe_error_type(error), format_traceback_locations(error)
         message = "%s raised on the fast path: %s at %s"
         fields = {**branch_fields(branch), "error": kind, "place": location}
         arguments = (branch.participant, kind, location)
-        self.say(logging.WARNING, "not-at-once", message, *arguments, **fields)
+        self.log(logging.WARNING, "not-at-once", message, *arguments, **fields)
 
-    def failed(self, target: str, attempt: int, error: Exception) -> None:
+    def attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
         """Log a failed request to a participant or the log, which will be retried."""
         level = retry_level(attempt)
         message = "%s did not answer, attempt %d: %s"
         fields = {"asked": target, "attempt": attempt, "error": str(error)}
-        self.say(level, "retry", message, target, attempt, error, **fields)
+        self.log(level, "retry", message, target, attempt, error, **fields)
 
-    def heuristic(self, branch: Branch, ending: Ending) -> None:
+    def heuristic(self, branch: Branch, ending: BranchOutcome) -> None:
         message = "%s ended with a %s: %s"
         fields = {**branch_fields(branch), "ending": ending.kind, "evidence": ending.evidence}
         arguments = (branch.participant, ending.kind, ending.evidence)
-        self.say(logging.ERROR, "heuristic", message, *arguments, **fields)
+        self.log(logging.ERROR, "heuristic", message, *arguments, **fields)
 
-    def broken(self, error: BaseException) -> None:
+    def fatal_error(self, error: BaseException) -> None:
         """Log a bug that stopped the driver. Its text may quote a vote, so it is omitted."""
         message = "cannot continue, recovery will finish it: %s at %s"
-        kind, location = kind_of(error), raised_at(error)
-        self.say(logging.CRITICAL, "broken", message, kind, location, error=kind, place=location)
+        kind, location = describe_error_type(error), format_traceback_locations(error)
+        self.log(logging.CRITICAL, "broken", message, kind, location, error=kind, place=location)
 
-    def told(self, error: BaseException | None) -> None:
+    def caller_result(self, error: BaseException | None) -> None:
         """Log what the caller receives: `error`, or the result if `error` is None."""
         if isinstance(error, OutcomeUnknown):
-            self._say_told(logging.WARNING, error)
+            self._log_caller_result(logging.WARNING, error)
 
-    def _say_told(self, level: int, error: BaseException | None) -> None:
+    def _log_caller_result(self, level: int, error: BaseException | None) -> None:
         outcome, phase = self._core.outcome or Outcome.UNKNOWN, self._core.phase
-        kind = "the result" if error is None else kind_of(error)
+        kind = "the result" if error is None else describe_error_type(error)
         message = "the caller gets %s; outcome: %s, phase: %s"
         fields = {"outcome": outcome, "phase": phase, "error": kind if error else None}
-        self.say(level, "told", message, kind, outcome, phase, **fields)
+        self.log(level, "told", message, kind, outcome, phase, **fields)
 
 
-class FullStory(Story):
+class DebugTransactionLogger(TransactionLogger):
     """Logs every event and action of one transaction's state machine."""
 
-    def __init__(self, core: Transaction, seconds: float, claims: tuple[Claim, ...]) -> None:
+    def __init__(
+        self, core: TransactionStateMachine, seconds: float, claims: tuple[Claim, ...]
+    ) -> None:
         super().__init__(core)
-        self.ours = False
+        self.wrote_decision = False
         """True if a proposal of this driver created the record."""
         self._branches: dict[BranchId, Branch] = {}
-        self._know(*core.branches)
+        self._remember_branches(*core.branches)
         self._proposed: list[Decision] = []
         self._log_failed = False
         if core.phase is Phase.ACTIVE:
             key = claims[0].key if claims else None
             message = "started with a timeout of %.3g s"
-            self.say(DEBUG, "begun", message, seconds, seconds=seconds, key=key)
+            self.log(DEBUG, "begun", message, seconds, seconds=seconds, key=key)
 
     def step(self, event: Event) -> list[Action]:
         """Call the state machine's `step`, and log the event and the resulting actions."""
         before = self._core.phase
         actions = self._core.step(event)
-        self._tell_event(event)
+        self._log_event(event)
         if self._core.phase is Phase.ENDED and before is not Phase.ENDED:
             outcome = self._core.outcome
-            self.say(DEBUG, "ended", "every branch has ended: %s", outcome, outcome=outcome)
+            self.log(DEBUG, "ended", "every branch has ended: %s", outcome, outcome=outcome)
         for action in actions:
-            self._tell_action(action)
+            self._log_action(action)
         return actions
 
-    def failed(self, target: str, attempt: int, error: Exception) -> None:
-        self._log_failed = self._log_failed or target == THE_LOG
-        super().failed(target, attempt, error)
+    def attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
+        self._log_failed = self._log_failed or target == LOG_TARGET
+        super().attempt_failed(target, attempt, error)
 
-    def told(self, error: BaseException | None) -> None:
-        self._say_told(logging.WARNING if isinstance(error, OutcomeUnknown) else DEBUG, error)
+    def caller_result(self, error: BaseException | None) -> None:
+        self._log_caller_result(
+            logging.WARNING if isinstance(error, OutcomeUnknown) else DEBUG, error
+        )
 
-    def _tell_event(self, event: Event) -> None:
+    def _log_event(self, event: Event) -> None:
         match event:
             case Enlisted(branch=branch):
-                self._know(branch)
+                self._remember_branches(branch)
                 message = "%s is enlisted as branch %s"
-                self.say(
+                self.log(
                     DEBUG,
                     "enlisted",
                     message,
@@ -173,81 +181,87 @@ class FullStory(Story):
                     **branch_fields(branch),
                 )
             case Published():
-                self.say(DEBUG, "published", "its id is known outside: a commit will be recorded")
+                self.log(DEBUG, "published", "its id is known outside: a commit will be recorded")
             case CommitRequested():
-                self.say(DEBUG, "commit-requested", "commit requested")
+                self.log(DEBUG, "commit-requested", "commit requested")
             case Voted(branch=branch_id, vote=vote):
-                self._tell_vote(branch_id, vote)
+                self._log_vote(branch_id, vote)
             case Decided(decision=decision):
-                self._know(*decision.named)
-                self._tell_decision(decision)
-            case Refused():
+                self._remember_branches(*decision.named)
+                self._log_decision(decision)
+            case ProposalRejected():
                 message = "the log has forgotten transactions of that age, and records nothing"
-                self.say(DEBUG, "refused", message)
-            case ClaimStands(claim=claim, holder=holder):
+                self.log(DEBUG, "refused", message)
+            case ClaimConflict(claim=claim, holder=holder):
                 message = "not recorded: %s %r is held by %s"
                 fields = {"key": claim.key, "holder": holder}
                 arguments = claim.space, claim.key, holder or "nobody here any more"
-                self.say(DEBUG, "claim-held", message, *arguments, **fields)
+                self.log(DEBUG, "claim-held", message, *arguments, **fields)
             case NotRecorded(reason=reason):
-                self.say(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)
-            case Answered(verdict=verdict):
+                self.log(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)
+            case ResourceDecided(verdict=verdict):
                 message = "the resource's own outcome is the decision: %s"
-                self.say(DEBUG, "answered", message, verdict, verdict=verdict)
+                self.log(DEBUG, "answered", message, verdict, verdict=verdict)
             case Resolved(verdict=verdict):
                 message = "the log has recorded that outcome: %s"
-                self.say(DEBUG, "resolved", message, verdict, verdict=verdict)
+                self.log(DEBUG, "resolved", message, verdict, verdict=verdict)
             case Finished(branch=branch_id, ending=ending):
-                fields = {**self._of(branch_id), "ending": ending.kind}
+                fields = {**self._get_branch_fields(branch_id), "ending": ending.kind}
                 message = "%(participant)s has ended its branch: %(ending)s"
-                self.say(DEBUG, "finished", message, fields, **fields)
+                self.log(DEBUG, "finished", message, fields, **fields)
 
-    def _tell_vote(self, branch_id: BranchId, vote: Vote) -> None:
-        fields = {**self._of(branch_id), "vote": vote.kind, "retryable": vote.retryable}
+    def _log_vote(self, branch_id: BranchId, vote: Vote) -> None:
+        fields = {
+            **self._get_branch_fields(branch_id),
+            "vote": vote.kind,
+            "retryable": vote.retryable,
+        }
         message = "%(participant)s votes %(vote)s"
         message += ", and running it again may help" if vote.retryable else ""
-        self.say(DEBUG, "voted", message, fields, **fields)
+        self.log(DEBUG, "voted", message, fields, **fields)
 
-    def _tell_decision(self, decision: Decision) -> None:
+    def _log_decision(self, decision: Decision) -> None:
         ours: bool | None
         ours, author = True, "by us"
-        if not self.ours and (decision.verdict is Verdict.ABORT or decision not in self._proposed):
+        if not self.wrote_decision and (
+            decision.verdict is Verdict.ABORT or decision not in self._proposed
+        ):
             # An earlier proposal of ours may have been recorded although its response was lost. A
             # commit's branches identify its proposer, but all aborts look the same.
             may_be_ours = decision.verdict is Verdict.ABORT and self._log_failed
             ours, author = (None, "by us or another") if may_be_ours else (False, "by another")
         message = "the decision in the log is %s, recorded %s"
         fields = {"verdict": decision.verdict, "ours": ours}
-        self.say(DEBUG, "decided", message, decision.verdict, author, **fields)
+        self.log(DEBUG, "decided", message, decision.verdict, author, **fields)
 
-    def _tell_action(self, action: Action) -> None:
+    def _log_action(self, action: Action) -> None:
         match action:
             case Decide(decision=decision):
                 self._proposed.append(decision)
                 message = "%s is proposed to the log"
                 fields = {"verdict": decision.verdict}
-                self.say(DEBUG, "proposed", message, decision.verdict, **fields)
+                self.log(DEBUG, "proposed", message, decision.verdict, **fields)
             case RecordAnswer(verdict=verdict):
                 message = "recording the outcome %s"
-                self.say(DEBUG, "recording-answer", message, verdict, verdict=verdict)
+                self.log(DEBUG, "recording-answer", message, verdict, verdict=verdict)
             case Prepare(branch=branch):
-                self._tell_asked(branch, "prepare")
+                self._log_request(branch, "prepare")
             case CommitOnePhase(branch=branch):
-                self._tell_asked(branch, "commit in one phase")
+                self._log_request(branch, "commit in one phase")
             case AskLastResource(branch=branch, commit=commit):
-                self._tell_asked(branch, "commit and decide" if commit else "end and decide")
-            case Carry(branch=branch, decision=decision):
+                self._log_request(branch, "commit and decide" if commit else "end and decide")
+            case CommitWithDecision(branch=branch, decision=decision):
                 self._proposed.append(decision)
-                self.ours = True
-                self._tell_asked(branch, "commit with the decision")
+                self.wrote_decision = True
+                self._log_request(branch, "commit with the decision")
             case Commit(branch=branch):
-                self._tell_asked(branch, "commit")
+                self._log_request(branch, "commit")
             case Rollback(branch=branch):
-                self._tell_asked(branch, "roll back")
+                self._log_request(branch, "roll back")
 
-    def _tell_asked(self, branch: Branch, request: str) -> None:
+    def _log_request(self, branch: Branch, request: str) -> None:
         message = "%s is asked to %s"
-        self.say(
+        self.log(
             DEBUG,
             "asked",
             message,
@@ -257,11 +271,11 @@ class FullStory(Story):
             **branch_fields(branch),
         )
 
-    def _know(self, *branches: Branch) -> None:
+    def _remember_branches(self, *branches: Branch) -> None:
         """Remember enlisted or decided branches, since events refer to them only by id."""
         self._branches.update((branch.id, branch) for branch in branches)
 
-    def _of(self, branch_id: BranchId) -> dict[str, str]:
+    def _get_branch_fields(self, branch_id: BranchId) -> dict[str, str]:
         branch = self._branches.get(branch_id)
         return (
             {"participant": "?", "branch": branch_id} if branch is None else branch_fields(branch)

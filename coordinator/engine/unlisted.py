@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.model import Branch, Ending, Verdict
+from syncpoint.coordinator.model import Branch, BranchOutcome, Verdict
 from syncpoint.coordinator.participant import LastResource, Participant
 
 _T = TypeVar("_T")
@@ -32,10 +32,10 @@ class UnlistedParticipant:
         self._timeout = timeout
         self._deadline: float | None = None
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         return await self._request(lambda participant: participant.commit(branch))
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         return await self._request(lambda participant: participant.rollback(branch))
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:

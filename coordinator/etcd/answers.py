@@ -10,23 +10,23 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.etcd.status import MemberStatus
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.operations import (
-    Deleted,
-    Found,
-    Pair,
-    Performed,
-    Reply,
-    Written,
+    DeleteResult,
+    GetResult,
+    KeyValue,
+    KVTransactionResult,
+    OperationResult,
+    PutResult,
 )
 
 # A field begins with its number and its wire type.
-_NUMBER, _COUNTED = 0, 2
+_VARINT, _LENGTH_DELIMITED = 0, 2
 # Wire types that no known field has, with their sizes in bytes.
-_SKIPPED = {1: 8, 5: 4}
+_FIXED_SIZES = {1: 8, 5: 4}
 
 
-class Header(msgspec.Struct, frozen=True):
+class ResponseHeader(msgspec.Struct, frozen=True):
     """The header of every response: the responding member, and the store's revision."""
 
     cluster: int = 0
@@ -35,60 +35,60 @@ class Header(msgspec.Struct, frozen=True):
     term: int = 0
 
 
-def header(content: bytes) -> Header:
+def decode_header(content: bytes) -> ResponseHeader:
     """Decode the header of any response."""
-    for number, value in _fields(content):
+    for number, value in _iter_fields(content):
         if number == 1:
-            return Header(*_numbers(value, 1, 2, 3, 4))
-    return Header()
+            return ResponseHeader(*_decode_integers(value, 1, 2, 3, 4))
+    return ResponseHeader()
 
 
-def step_answer(content: bytes) -> Performed:
+def decode_txn(content: bytes) -> KVTransactionResult:
     """Decode a `TxnResponse`."""
-    return _done(content, header(content).revision)
+    return _decode_nested_txn(content, decode_header(content).revision)
 
 
-def _done(content: bytes, revision: int = 0) -> Performed:
+def _decode_nested_txn(content: bytes, revision: int = 0) -> KVTransactionResult:
     """Decode a `TxnResponse` without its header."""
     succeeded = False
-    results: list[Reply] = []
+    results: list[OperationResult] = []
     # In a batch of small operations, most results are byte-for-byte equal.
-    cache: dict[bytes, Reply] = {}
-    for number, value in _fields(content):
+    cache: dict[bytes, OperationResult] = {}
+    for number, value in _iter_fields(content):
         if number == 2:
             succeeded = bool(value)
         elif number == 3:
             result = cache.get(value)
             if result is None:
-                result = cache[value] = _answer(value)
+                result = cache[value] = _decode_operation(value)
             results.append(result)
-    return Performed(succeeded, tuple(results), revision)
+    return KVTransactionResult(succeeded, tuple(results), revision)
 
 
-def get_answer(content: bytes) -> Found:
+def decode_get(content: bytes) -> GetResult:
     """Decode a `RangeResponse`."""
-    pairs: list[Pair] = []
+    pairs: list[KeyValue] = []
     byte, count = False, 0
-    for number, value in _fields(content):
+    for number, value in _iter_fields(content):
         if number == 2:
-            pairs.append(_pair(value))
+            pairs.append(_decode_key_value(value))
         elif number == 3:
             byte = bool(value)
         elif number == 4:
             count = value
-    return Found(tuple(pairs), count, byte)
+    return GetResult(tuple(pairs), count, byte)
 
 
-def token_answer(content: bytes) -> str:
+def decode_token(content: bytes) -> str:
     """Return the token in an `AuthenticateResponse`."""
-    return str(dict(_fields(content)).get(2, b""), "ascii")
+    return str(dict(_iter_fields(content)).get(2, b""), "ascii")
 
 
-def status_answer(endpoint: str, content: bytes) -> MemberStatus:
+def decode_status(endpoint: str, content: bytes) -> EtcdMemberStatus:
     """Decode a `StatusResponse`."""
-    fields = dict(_fields(content))
-    response_header = header(content)
-    return MemberStatus(
+    fields = dict(_iter_fields(content))
+    response_header = decode_header(content)
+    return EtcdMemberStatus(
         endpoint=endpoint,
         version=str(fields.get(2, b""), "utf-8"),
         cluster=response_header.cluster,
@@ -97,44 +97,44 @@ def status_answer(endpoint: str, content: bytes) -> MemberStatus:
         term=fields.get(6, 0),
         size=fields.get(3, 0),
         quota=fields.get(12),
-        errors=tuple(str(value, "utf-8") for number, value in _fields(content) if number == 8),
+        errors=tuple(str(value, "utf-8") for number, value in _iter_fields(content) if number == 8),
         surplus=fields.get(7, 0) - response_header.revision,
     )
 
 
-def voters_answer(content: bytes) -> int:
+def decode_voter_count(content: bytes) -> int:
     """Count the members in a `MemberListResponse` that are not learners."""
-    members = (dict(_fields(value)) for number, value in _fields(content) if number == 2)
+    members = (dict(_iter_fields(value)) for number, value in _iter_fields(content) if number == 2)
     return sum(not member.get(5) for member in members)
 
 
-def _answer(content: bytes) -> Reply:
+def _decode_operation(content: bytes) -> OperationResult:
     """Decode a `ResponseOp`, whose single field identifies the type of result by its number."""
-    for number, value in _fields(content):
-        if number in _ANSWERS:
-            return _ANSWERS[number](value)
+    for number, value in _iter_fields(content):
+        if number in _DECODERS:
+            return _DECODERS[number](value)
     raise ValueError("etcd's response has an unknown type of operation result")
 
 
-def _written(_: bytes) -> Written:
-    return Written()
+def _decode_put(_: bytes) -> PutResult:
+    return PutResult()
 
 
-def _deleted(content: bytes) -> Deleted:
-    return Deleted(*_numbers(content, 2))
+def _decode_delete(content: bytes) -> DeleteResult:
+    return DeleteResult(*_decode_integers(content, 2))
 
 
-_ANSWERS: dict[int, Callable[[bytes], Reply]] = {
-    1: get_answer,
-    2: _written,
-    3: _deleted,
-    4: _done,
+_DECODERS: dict[int, Callable[[bytes], OperationResult]] = {
+    1: decode_get,
+    2: _decode_put,
+    3: _decode_delete,
+    4: _decode_nested_txn,
 }
 
 
-def _pair(content: bytes) -> Pair:
-    fields = dict(_fields(content))
-    return Pair(
+def _decode_key_value(content: bytes) -> KeyValue:
+    fields = dict(_iter_fields(content))
+    return KeyValue(
         key=fields.get(1, b""),
         value=fields.get(5, b""),
         created=fields.get(2, 0),
@@ -143,13 +143,13 @@ def _pair(content: bytes) -> Pair:
     )
 
 
-def _numbers(content: bytes, *field_numbers: int) -> list[int]:
+def _decode_integers(content: bytes, *field_numbers: int) -> list[int]:
     """Return the values of these integer fields; an absent field is 0."""
-    fields = dict(_fields(content))
+    fields = dict(_iter_fields(content))
     return [fields.get(number, 0) for number in field_numbers]
 
 
-def _fields(content: bytes) -> Iterator[tuple[int, Any]]:
+def _iter_fields(content: bytes) -> Iterator[tuple[int, Any]]:
     """Yield the number and value of each field. A value is bytes or an unsigned integer."""
     if not isinstance(content, bytes):
         raise ValueError("etcd's response has a number where fields were expected")
@@ -159,19 +159,19 @@ def _fields(content: bytes) -> Iterator[tuple[int, Any]]:
             tag = content[offset]
             offset += 1
             if tag > 127:
-                tag, offset = _rest(content, offset, tag)
+                tag, offset = _finish_varint(content, offset, tag)
             wire_type = tag & 7
-            if wire_type in (_NUMBER, _COUNTED):
+            if wire_type in (_VARINT, _LENGTH_DELIMITED):
                 value: Any = content[offset]
                 offset += 1
                 if value > 127:
-                    value, offset = _rest(content, offset, value)
-                if wire_type == _COUNTED:
+                    value, offset = _finish_varint(content, offset, value)
+                if wire_type == _LENGTH_DELIMITED:
                     first, offset = offset, offset + value
                     value = content[first:offset]
                 yield tag >> 3, value
-            elif wire_type in _SKIPPED:
-                offset += _SKIPPED[wire_type]
+            elif wire_type in _FIXED_SIZES:
+                offset += _FIXED_SIZES[wire_type]
             else:
                 raise ValueError(
                     f"etcd's response has a field of the unknown wire type {wire_type}"
@@ -182,7 +182,7 @@ def _fields(content: bytes) -> Iterator[tuple[int, Any]]:
         raise ValueError("etcd's response is truncated")
 
 
-def _rest(content: bytes, offset: int, first: int) -> tuple[int, int]:
+def _finish_varint(content: bytes, offset: int, first: int) -> tuple[int, int]:
     """Decode a multi-byte varint whose `first` byte has been read; return it and its end offset."""
     number, shift = first & 127, 7
     while (byte := content[offset]) > 127:

@@ -28,28 +28,28 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from syncpoint.coordinator.errors import LogUnavailable, one_line
-from syncpoint.coordinator.etcd.refusals import EtcdRefusal
-from syncpoint.coordinator.runtime.idle import IDLE_SECONDS_MOST, keep_alive
-from syncpoint.coordinator.stores.place import host_and_port
+from syncpoint.coordinator.etcd.refusals import EtcdError
+from syncpoint.coordinator.runtime.idle import MAX_IDLE_SECONDS, enable_keepalive
+from syncpoint.coordinator.stores.place import split_endpoint
 
-_KEYS = b"/etcdserverpb.KV/"
-_WINDOW = 1 << 24
+_KV_SERVICE = b"/etcdserverpb.KV/"
+_WINDOW_BYTES = 1 << 24
 """The HTTP/2 flow-control window for responses."""
-_STREAMS_MOST = (1 << 30) - 1
+_MAX_STREAMS = (1 << 30) - 1
 """Stream ids have 31 bits, and a client uses the odd ones."""
 
 
-class _Call:
+class _GrpcCall:
     """A call in progress. `unsent` is the part of the request held back by flow control."""
 
     def __init__(self, body: bytes, completed: asyncio.Future[None]) -> None:
         self.unsent = memoryview(body)
-        self.answer = completed
+        self.completed = completed
         self.headers: dict[bytes, bytes] = {}
         self.body = bytearray()
 
 
-class Connection(asyncio.Protocol):
+class GrpcConnection(asyncio.Protocol):
     """A gRPC connection. Create it with `connect`; it is bound to that event loop."""
 
     def __init__(self, authority: str, secure: bool) -> None:
@@ -63,10 +63,13 @@ class Connection(asyncio.Protocol):
         )
         self._http2 = H2Connection(config)
         self._http2.local_settings = Settings(
-            initial_values={SettingCodes.ENABLE_PUSH: 0, SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW}
+            initial_values={
+                SettingCodes.ENABLE_PUSH: 0,
+                SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW_BYTES,
+            }
         )
         self._http2.initiate_connection()
-        self._http2.increment_flow_control_window(_WINDOW)
+        self._http2.increment_flow_control_window(_WINDOW_BYTES)
         self._headers = [
             (b":method", b"POST"),
             (b":scheme", b"https" if secure else b"http"),
@@ -78,18 +81,18 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         # An error is stored as the result, not raised, because there may be no waiter left.
         self._ready: asyncio.Future[Exception | None] = self._loop.create_future()
-        self._calls: dict[int, _Call] = {}
-        self._begun = 0
-        self._messages_heard = 0
-        self._heard_at = self._loop.time()
+        self._calls: dict[int, _GrpcCall] = {}
+        self._streams_started = 0
+        self._receive_count = 0
+        self._last_received_at = self._loop.time()
 
     @classmethod
-    async def connect(cls, endpoint: str, tls: ssl.SSLContext | None) -> Connection:
+    async def connect(cls, endpoint: str, tls: ssl.SSLContext | None) -> GrpcConnection:
         """Connect, and wait until the member has shown that it speaks HTTP/2.
 
         Raises `OSError`, including `ssl.SSLError`, and h2's `ProtocolError`.
         """
-        host, port = host_and_port(endpoint)
+        host, port = split_endpoint(endpoint)
         _, connection = await asyncio.get_running_loop().create_connection(
             lambda: cls(endpoint, tls is not None), host, port, ssl=tls
         )
@@ -105,14 +108,14 @@ class Connection(asyncio.Protocol):
     def is_open(self) -> bool:
         """Whether further calls can be made."""
         is_connected = self._transport is not None and not self._transport.is_closing()
-        return is_connected and self._begun < _STREAMS_MOST
+        return is_connected and self._streams_started < _MAX_STREAMS
 
     @property
-    def has_rested(self) -> bool:
+    def is_stale(self) -> bool:
         """True if the connection has been idle so long that a firewall may have dropped it."""
-        return not self._calls and self._loop.time() - self._heard_at > IDLE_SECONDS_MOST
+        return not self._calls and self._loop.time() - self._last_received_at > MAX_IDLE_SECONDS
 
-    async def call(self, method: bytes, request: bytes, give_up: float, token: str = "") -> bytes:
+    async def call(self, method: bytes, request: bytes, deadline: float, token: str = "") -> bytes:
         """Send a unary request and return its response.
 
         If nothing at all is received before the deadline, the connection is closed.
@@ -129,7 +132,7 @@ class Connection(asyncio.Protocol):
                 still be.
         """
         headers = [(b":path", method), *self._headers]
-        if method.startswith(_KEYS):
+        if method.startswith(_KV_SERVICE):
             # Makes a member without a leader fail immediately.
             headers.append((b"hasleader", b"true"))
         if token:
@@ -143,18 +146,18 @@ class Connection(asyncio.Protocol):
             raise LogUnavailable(
                 f"the connection accepts no more requests: {one_line(error)}"
             ) from error
-        self._begun += 1
+        self._streams_started += 1
         body = b"\0" + len(request).to_bytes(4, "big") + request
-        call = self._calls[stream] = _Call(body, self._loop.create_future())
+        call = self._calls[stream] = _GrpcCall(body, self._loop.create_future())
         self._send_body(stream, call)
         self._flush()
-        receive_count = self._messages_heard
+        receive_count = self._receive_count
         try:
-            async with asyncio.timeout_at(give_up):
-                await call.answer
-            return _message(call)
+            async with asyncio.timeout_at(deadline):
+                await call.completed
+            return _unpack_response(call)
         except TimeoutError as error:
-            if self._messages_heard == receive_count:
+            if self._receive_count == receive_count:
                 # A partitioned or paused member can keep a connection open for a very long time.
                 self.close("the server is not responding")
             raise LogUnavailable("it did not answer in time") from error
@@ -169,37 +172,37 @@ class Connection(asyncio.Protocol):
             return  # the transport and the futures ended with the loop
         calls, self._calls = self._calls, {}
         for call in calls.values():
-            _fail(call, reason)
+            _fail_call(call, reason)
         if self._transport is not None:
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transport is compatible with asyncio's, but is not a subclass.
         self._transport = cast(asyncio.Transport, transport)
-        keep_alive(transport)
+        enable_keepalive(transport)
         self._flush()
 
     def data_received(self, data: bytes) -> None:
-        self._messages_heard += 1
-        self._heard_at = self._loop.time()
+        self._receive_count += 1
+        self._last_received_at = self._loop.time()
         try:
-            if self._messages_heard == 1 and data.startswith(b"HTTP/1"):
+            if self._receive_count == 1 and data.startswith(b"HTTP/1"):
                 # `h2` would read this as the start of a long frame, and wait for the rest.
                 raise ProtocolError("it speaks HTTP/1")
             for event in self._http2.receive_data(data):
                 self._handle(event)
         except ProtocolError as error:
-            self._be_ready(error)
+            self._set_ready(error)
             self.close(f"HTTP/2 protocol error: {one_line(error)}")
             return
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._be_ready(error or ConnectionResetError())
+        self._set_ready(error or ConnectionResetError())
         self.close(f"the connection was lost: {one_line(error or 'closed')}")
 
-    def _be_ready(self, error: Exception | None) -> None:
+    def _set_ready(self, error: Exception | None) -> None:
         if not self._ready.done():
             self._ready.set_result(error)
 
@@ -214,13 +217,15 @@ class Connection(asyncio.Protocol):
                 self._http2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             case StreamEnded():
                 call = self._calls.pop(event.stream_id, None)
-                if call is not None and not call.answer.done():
-                    call.answer.set_result(None)
+                if call is not None and not call.completed.done():
+                    call.completed.set_result(None)
             case StreamReset():
                 if call := self._calls.pop(event.stream_id, None):
-                    _fail(call, f"the server reset the stream (HTTP/2 code {event.error_code})")
+                    _fail_call(
+                        call, f"the server reset the stream (HTTP/2 code {event.error_code})"
+                    )
             case RemoteSettingsChanged() | WindowUpdated():
-                self._be_ready(None)
+                self._set_ready(None)
                 for stream, call in self._calls.items():
                     self._send_body(stream, call)
             case ConnectionTerminated():
@@ -228,7 +233,7 @@ class Connection(asyncio.Protocol):
                 detail = (event.additional_data or b"").decode(errors="replace")
                 self.close(f"the server is closing the connection: {detail or event.error_code}")
 
-    def _send_body(self, stream: int, call: _Call) -> None:
+    def _send_body(self, stream: int, call: _GrpcCall) -> None:
         """Send as much of the request as the flow-control window allows."""
         while call.unsent:
             window = self._http2.local_flow_control_window(stream)
@@ -245,12 +250,12 @@ class Connection(asyncio.Protocol):
             self._transport.write(content)
 
 
-def _fail(call: _Call, reason: str) -> None:
-    if not call.answer.done():
-        call.answer.set_exception(LogUnavailable(reason))
+def _fail_call(call: _GrpcCall, reason: str) -> None:
+    if not call.completed.done():
+        call.completed.set_exception(LogUnavailable(reason))
 
 
-def _message(call: _Call) -> bytes:
+def _unpack_response(call: _GrpcCall) -> bytes:
     """Return the message of a completed call, or raise its error."""
     status = call.headers.get(b"grpc-status")
     if status is None:
@@ -258,5 +263,5 @@ def _message(call: _Call) -> bytes:
         raise LogUnavailable(f"the response is not gRPC and has HTTP status {code}")
     if status != b"0":
         message = unquote(call.headers.get(b"grpc-message", b"").decode(errors="replace"))
-        raise EtcdRefusal(message or f"gRPC status {status.decode(errors='replace')}")
+        raise EtcdError(message or f"gRPC status {status.decode(errors='replace')}")
     return bytes(call.body[5:])

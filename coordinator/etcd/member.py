@@ -10,17 +10,22 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.etcd.answers import Header, header, status_answer, token_answer
-from syncpoint.coordinator.etcd.pages import Metrics, read_alarm, read_metrics
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.etcd.refusals import EtcdRefusal, Remedy
-from syncpoint.coordinator.etcd.requests import authentication_request, get_request
-from syncpoint.coordinator.etcd.security import mend_tls
-from syncpoint.coordinator.etcd.status import MemberStatus
+from syncpoint.coordinator.etcd.answers import (
+    ResponseHeader,
+    decode_header,
+    decode_status,
+    decode_token,
+)
+from syncpoint.coordinator.etcd.pages import EtcdMetrics, read_alarm, read_metrics
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.etcd.refusals import EtcdError, EtcdErrorKind
+from syncpoint.coordinator.etcd.requests import encode_authentication, encode_get
+from syncpoint.coordinator.etcd.security import tls_handshake_error
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.operations import Get
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.etcd.connection import Connection
+    from syncpoint.coordinator.etcd.connection import GrpcConnection
 
 _STATUS = b"/etcdserverpb.Maintenance/Status"
 _GET = b"/etcdserverpb.KV/Range"
@@ -29,11 +34,11 @@ _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 _CONNECT_SECONDS = 2.0
 """Timeout for connecting, after which a new attempt is more likely to succeed."""
 
-_Ask = Callable[[bytes, bytes], Awaitable[bytes]]
+_Rpc = Callable[[bytes, bytes], Awaitable[bytes]]
 """Takes a gRPC method and a request, and returns the response."""
 
 
-class EtcdMember:
+class EtcdEndpoint:
     """One etcd member, connected on demand. Bound to the event loop on which it was created.
 
     `verify_identity` is called with the member's status on every new connection, before any other
@@ -43,77 +48,77 @@ class EtcdMember:
     def __init__(
         self,
         endpoint: str,
-        url: EtcdPlace,
+        url: EtcdURL,
         tls: ssl.SSLContext | None,
-        verify_identity: Callable[[MemberStatus], None],
+        verify_identity: Callable[[EtcdMemberStatus], None],
     ) -> None:
         self.endpoint = endpoint
-        self._place = url
+        self._url = url
         self._tls = tls
-        self._recognise = verify_identity
-        self._connection: Connection | None = None
-        self._connecting: asyncio.Task[Connection] | None = None
+        self._verify_identity = verify_identity
+        self._connection: GrpcConnection | None = None
+        self._connecting: asyncio.Task[GrpcConnection] | None = None
         self._renewing = asyncio.Lock()
         self._token = ""
 
     async def call(
-        self, method: bytes, request: bytes, give_up: float, *, connect_until: float
+        self, method: bytes, request: bytes, deadline: float, *, connect_deadline: float
     ) -> bytes:
         """Send one request and return its response. Deadlines use the event loop's clock.
 
         Raises `EtcdError` and `LogUnavailable` as `GrpcConnection.call` does, and
         `ConfigurationError` if an operator must fix something before this endpoint can be used.
         """
-        connection = await self.connect(connect_until)
+        connection = await self.connect(connect_deadline)
         token = self._token
         try:
-            return await connection.call(method, request, give_up, token)
-        except EtcdRefusal as error:
-            if error.remedy is not Remedy.TOKEN or not token:
+            return await connection.call(method, request, deadline, token)
+        except EtcdError as error:
+            if error.kind is not EtcdErrorKind.INVALID_TOKEN or not token:
                 raise
         async with self._renewing:
             if self._token == token:
-                self._token = await self._authenticate(connection, give_up)
-        return await connection.call(method, request, give_up, self._token)
+                self._token = await self._authenticate(connection, deadline)
+        return await connection.call(method, request, deadline, self._token)
 
-    async def connect(self, deadline: float) -> Connection:
+    async def connect(self, deadline: float) -> GrpcConnection:
         """Return the open connection, connecting first if necessary. Raises as `call` does.
 
         Connecting continues in the background after the deadline, for the next request. A login
         alone can take longer than a request may, and would otherwise be restarted indefinitely.
         """
-        if (connection := self._at_hand()) is not None:
+        if (connection := self._usable_connection()) is not None:
             return connection
         connecting = self._connecting
         if connecting is None or connecting.done():
             self.close()
             self._connecting = connecting = asyncio.create_task(self._connect())
-            connecting.add_done_callback(_look_at)
+            connecting.add_done_callback(_retrieve_exception)
         remaining = deadline - asyncio.get_running_loop().time()
         await asyncio.wait({connecting}, timeout=max(remaining, 0.0))
         if connecting.cancelled():
             raise LogUnavailable("the client closed the connection")
         if not connecting.done():
-            raise LogUnavailable(self._late())
+            raise LogUnavailable(self._connect_timeout_message())
         return connecting.result()
 
-    def _late(self) -> str:
+    def _connect_timeout_message(self) -> str:
         return f"no connection{' with TLS' if self._tls else ''} in time"
 
-    def _at_hand(self) -> Connection | None:
+    def _usable_connection(self) -> GrpcConnection | None:
         connection = self._connection
-        if connection is None or not connection.is_open or connection.has_rested:
+        if connection is None or not connection.is_open or connection.is_stale:
             return None
         return connection
 
-    async def status(self, deadline: float) -> MemberStatus:
+    async def status(self, deadline: float) -> EtcdMemberStatus:
         """Return the member's status. Raises as `call` does."""
 
         async def ask(method: bytes, request: bytes) -> bytes:
-            return await self.call(method, request, deadline, connect_until=deadline)
+            return await self.call(method, request, deadline, connect_deadline=deadline)
 
-        status = await self._ask_status(ask, deadline)
-        if status.only_root and (alarm := await read_alarm(self._place, self.endpoint)):
+        status = await self._query_status(ask, deadline)
+        if status.only_root and (alarm := await read_alarm(self._url, self.endpoint)):
             return msgspec.structs.replace(status, errors=(f"alarm:{alarm}",))
         return status
 
@@ -124,24 +129,24 @@ class EtcdMember:
         if self._connection is not None:
             self._connection.close()
 
-    async def _connect(self) -> Connection:
+    async def _connect(self) -> GrpcConnection:
         deadline = asyncio.get_running_loop().time() + _CONNECT_SECONDS
         try:
             async with asyncio.timeout_at(deadline):
-                self._connection = await self._shake_hands(deadline)
+                self._connection = await self._handshake(deadline)
                 return self._connection
         except TimeoutError as error:
-            raise LogUnavailable(self._late()) from error
+            raise LogUnavailable(self._connect_timeout_message()) from error
 
-    async def _shake_hands(self, deadline: float) -> Connection:
+    async def _handshake(self, deadline: float) -> GrpcConnection:
         from h2.exceptions import ProtocolError
 
-        from syncpoint.coordinator.etcd.connection import Connection
+        from syncpoint.coordinator.etcd.connection import GrpcConnection
 
         try:
-            connection = await Connection.connect(self.endpoint, self._tls)
+            connection = await GrpcConnection.connect(self.endpoint, self._tls)
         except ssl.SSLError as error:
-            raise mend_tls(self.endpoint, error) from error
+            raise tls_handshake_error(self.endpoint, error) from error
         except ProtocolError as error:
             raise ConfigurationError(
                 f"the program at {self.endpoint} is not etcd: it does not speak HTTP/2: name the "
@@ -158,47 +163,49 @@ class EtcdMember:
             def rpc(method: bytes, request: bytes) -> Awaitable[bytes]:
                 return connection.call(method, request, deadline, token)
 
-            self._recognise(await self._ask_status(rpc, deadline))
+            self._verify_identity(await self._query_status(rpc, deadline))
         except BaseException:
             connection.close()
             raise
         return connection
 
-    async def _ask_status(self, ask: _Ask, deadline: float) -> MemberStatus:
+    async def _query_status(self, ask: _Rpc, deadline: float) -> EtcdMemberStatus:
         """Query the status. If only root may (etcd 3.6.0 to 3.6.11), derive it from the metrics."""
         try:
-            return status_answer(self.endpoint, await ask(_STATUS, b""))
-        except EtcdRefusal as error:
-            if error.remedy is not Remedy.RIGHT:
+            return decode_status(self.endpoint, await ask(_STATUS, b""))
+        except EtcdError as error:
+            if error.kind is not EtcdErrorKind.PERMISSION_DENIED:
                 raise
         # Any user who may read the log learns the cluster id from a response header.
-        response = await ask(_GET, get_request(Get(f"{self._place.prefix}/".encode())))
+        response = await ask(_GET, encode_get(Get(f"{self._url.prefix}/".encode())))
         remaining = deadline - asyncio.get_running_loop().time()  # the metrics get only half of it
-        metrics = await read_metrics(self._place, self.endpoint, seconds=remaining / 2)
-        return _status_shown(self.endpoint, header(response), metrics)
+        metrics = await read_metrics(self._url, self.endpoint, seconds=remaining / 2)
+        return _status_from_metrics(self.endpoint, decode_header(response), metrics)
 
-    async def _authenticate(self, connection: Connection, deadline: float) -> str:
+    async def _authenticate(self, connection: GrpcConnection, deadline: float) -> str:
         """Return a new token; empty if the URL has no user or etcd has authentication disabled."""
-        if not self._place.user:
+        if not self._url.user:
             return ""
-        request = authentication_request(self._place.user, self._place.password or "")
+        request = encode_authentication(self._url.user, self._url.password or "")
         try:
-            return token_answer(await connection.call(_AUTHENTICATE, request, deadline))
-        except EtcdRefusal as error:
-            if error.remedy is Remedy.NO_TOKEN:
+            return decode_token(await connection.call(_AUTHENTICATE, request, deadline))
+        except EtcdError as error:
+            if error.kind is EtcdErrorKind.AUTH_DISABLED:
                 return ""
             raise
 
 
-def _look_at(connecting: asyncio.Task[Connection]) -> None:
+def _retrieve_exception(connecting: asyncio.Task[GrpcConnection]) -> None:
     """Retrieve the exception, which asyncio would log if all waiters have timed out."""
     if not connecting.cancelled():
         connecting.exception()
 
 
-def _status_shown(endpoint: str, response_header: Header, metrics: Metrics | None) -> MemberStatus:
+def _status_from_metrics(
+    endpoint: str, response_header: ResponseHeader, metrics: EtcdMetrics | None
+) -> EtcdMemberStatus:
     """Build a status for a user who may not call the Status method."""
-    status = MemberStatus(
+    status = EtcdMemberStatus(
         endpoint,
         cluster=response_header.cluster,
         member=response_header.member,

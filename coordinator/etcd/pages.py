@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.etcd.security import tls_context
-from syncpoint.coordinator.stores.place import host_and_port
+from syncpoint.coordinator.stores.place import split_endpoint
 
-ANSWER_SECONDS = 2.0
+REQUEST_SECONDS = 2.0
 
 _VERSION = 'etcd_server_version{server_version="'
 _FIELDS = {
@@ -31,7 +31,7 @@ _FIELDS = {
 }
 
 
-class Metrics(msgspec.Struct, frozen=True):
+class EtcdMetrics(msgspec.Struct, frozen=True):
     """Values from `/metrics`. Sizes are in bytes; a value that is not reported is 0 or empty.
 
     Attributes:
@@ -41,7 +41,7 @@ class Metrics(msgspec.Struct, frozen=True):
         compacted: Unix time of the last compaction since the member started.
     """
 
-    ahead: float
+    clock_offset: float
     synced: int
     version: str = ""
     applied: int = 0
@@ -52,11 +52,11 @@ class Metrics(msgspec.Struct, frozen=True):
 
 
 async def read_metrics(
-    url: EtcdPlace, endpoint: str, *, seconds: float = ANSWER_SECONDS
-) -> Metrics | None:
+    url: EtcdURL, endpoint: str, *, seconds: float = REQUEST_SECONDS
+) -> EtcdMetrics | None:
     """Return a member's metrics, or None if they are missing or cannot be read in time."""
     try:
-        headers, body = await _read(url, endpoint, "/metrics", seconds)
+        headers, body = await _http_get(url, endpoint, "/metrics", seconds)
         date = parsedate_to_datetime(headers["Date"] or "")
         fields: dict[str, Any] = {}
         for line in body.decode().splitlines():
@@ -65,34 +65,36 @@ async def read_metrics(
                 fields[_FIELDS[name]] = int(float(value))
             elif name.startswith(_VERSION):
                 fields["version"] = name.removeprefix(_VERSION).partition('"')[0]
-        return Metrics(ahead=date.timestamp() - time.time(), **fields)
+        return EtcdMetrics(clock_offset=date.timestamp() - time.time(), **fields)
     except (OSError, ValueError, TypeError):
         return None
 
 
-async def read_clock(url: EtcdPlace, endpoint: str, seconds: float) -> int:
+async def read_clock(url: EtcdURL, endpoint: str, seconds: float) -> int:
     """Return the member's time in milliseconds since the epoch, rounded down to a second."""
-    headers, _ = await _read(url, endpoint, "/version", seconds)
+    headers, _ = await _http_get(url, endpoint, "/version", seconds)
     return int(parsedate_to_datetime(headers["Date"] or "").timestamp() * 1000)
 
 
-async def read_alarm(url: EtcdPlace, endpoint: str) -> str:
+async def read_alarm(url: EtcdURL, endpoint: str) -> str:
     """Return the member's active alarm, such as NOSPACE; empty if it reports none."""
     try:
-        _, body = await _read(url, endpoint, "/health?serializable=true", ANSWER_SECONDS)
+        _, body = await _http_get(url, endpoint, "/health?serializable=true", REQUEST_SECONDS)
         reason = str(msgspec.json.decode(body, type=dict[str, str]).get("reason", ""))
     except (OSError, ValueError):
         return ""
     return reason.removeprefix("ALARM ") if reason.startswith("ALARM ") else ""
 
 
-async def _read(url: EtcdPlace, endpoint: str, path: str, seconds: float) -> tuple[Message, bytes]:
+async def _http_get(
+    url: EtcdURL, endpoint: str, path: str, seconds: float
+) -> tuple[Message, bytes]:
     """Return the headers and body of a GET request, regardless of the status code."""
     context = tls_context(url)
     if context is not None:
         context.set_alpn_protocols(["http/1.1"])
     async with asyncio.timeout(seconds):
-        reader, writer = await asyncio.open_connection(*host_and_port(endpoint), ssl=context)
+        reader, writer = await asyncio.open_connection(*split_endpoint(endpoint), ssl=context)
         try:
             # With HTTP/1.0 the response ends when the connection closes.
             writer.write(f"GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())

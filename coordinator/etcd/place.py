@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from syncpoint.coordinator.stores.place import Place
+from syncpoint.coordinator.stores.place import StoreURL
 
 
-class EtcdPlace(Place, frozen=True):
+class EtcdURL(StoreURL, frozen=True):
     """`etcd://user:password@a:2379,b:2379/prefix`; `etcds://` with TLS."""
 
     store: ClassVar[str] = "etcd"

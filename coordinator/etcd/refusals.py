@@ -10,33 +10,33 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 
 
-class Remedy(Enum):
+class EtcdErrorKind(Enum):
     """The category of an etcd error, which determines how the client reacts."""
 
-    AGAIN = auto()
+    TRANSIENT = auto()
     """Retry on another member, or on this one later."""
-    TOKEN = auto()
+    INVALID_TOKEN = auto()
     """Authenticate again."""
-    NO_TOKEN = auto()
+    AUTH_DISABLED = auto()
     """Continue without a token."""
-    ROOM = auto()
+    NO_SPACE = auto()
     """The quota is exhausted, and an operator must free space."""
-    RIGHT = auto()
+    PERMISSION_DENIED = auto()
     """The user lacks a permission."""
-    PERSON = auto()
+    MISCONFIGURED = auto()
     """An operator must fix the configuration."""
-    NONE = auto()
+    REVISION_UNAVAILABLE = auto()
     """The revision is compacted or in the future, so there is nothing to compact."""
 
 
-class DoneBefore(Exception):
+class RevisionUnavailable(Exception):
     """The requested revision has been compacted, or does not exist yet."""
 
 
-class EtcdRefusal(Exception):
+class EtcdError(Exception):
     """An error response from one member, with etcd's message.
 
     The request may have been applied nevertheless.
@@ -44,55 +44,59 @@ class EtcdRefusal(Exception):
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
-        known = (entry for fragment, entry in _KNOWN.items() if fragment in message)
-        self.remedy, self._advice = next(known, (Remedy.AGAIN, ""))
+        known = (entry for fragment, entry in _KNOWN_ERRORS.items() if fragment in message)
+        self.kind, self._advice = next(known, (EtcdErrorKind.TRANSIENT, ""))
 
-    def as_told(self, endpoint: str, url: EtcdPlace) -> Exception:
+    def to_store_error(self, endpoint: str, url: EtcdURL) -> Exception:
         """Return the exception that the client raises to its caller for this error."""
-        error_kind = self.remedy
-        if error_kind is Remedy.AGAIN or (error_kind is Remedy.TOKEN and url.user):
+        error_kind = self.kind
+        if error_kind is EtcdErrorKind.TRANSIENT or (
+            error_kind is EtcdErrorKind.INVALID_TOKEN and url.user
+        ):
             return LogUnavailable(str(self))
-        if error_kind is Remedy.NONE:
-            return DoneBefore(str(self))
-        error_type = LogFull if error_kind is Remedy.ROOM else ConfigurationError
+        if error_kind is EtcdErrorKind.REVISION_UNAVAILABLE:
+            return RevisionUnavailable(str(self))
+        error_type = LogFull if error_kind is EtcdErrorKind.NO_SPACE else ConfigurationError
         advice = self._advice.format(prefix=url.prefix)
         return error_type(f"etcd at {endpoint} refused: {self}: {advice}")
 
 
-_SIZE = "raise --max-request-bytes of etcd, which is 1.5 MB by default, or record less at once"
-_KNOWN = {
-    "required revision has been compacted": (Remedy.NONE, ""),
-    "required revision is a future revision": (Remedy.NONE, ""),
-    "invalid auth token": (Remedy.TOKEN, ""),
-    "revision of auth store is old": (Remedy.TOKEN, ""),
-    "authentication is not enabled": (Remedy.NO_TOKEN, ""),
+_SIZE_ADVICE = (
+    "raise --max-request-bytes of etcd, which is 1.5 MB by default, or record less at once"
+)
+_KNOWN_ERRORS = {
+    "required revision has been compacted": (EtcdErrorKind.REVISION_UNAVAILABLE, ""),
+    "required revision is a future revision": (EtcdErrorKind.REVISION_UNAVAILABLE, ""),
+    "invalid auth token": (EtcdErrorKind.INVALID_TOKEN, ""),
+    "revision of auth store is old": (EtcdErrorKind.INVALID_TOKEN, ""),
+    "authentication is not enabled": (EtcdErrorKind.AUTH_DISABLED, ""),
     "user name is empty": (
-        Remedy.TOKEN,
+        EtcdErrorKind.INVALID_TOKEN,
         "it requires a login: write user:password@ before the endpoints in its URL, or name a "
         "client certificate there whose common name is a user of etcd's",
     ),
     "authentication failed": (
-        Remedy.PERSON,
+        EtcdErrorKind.MISCONFIGURED,
         "correct user:password@ in its URL; write @ : / in them as %40 %3A %2F",
     ),
     "permission denied": (
-        Remedy.RIGHT,
+        EtcdErrorKind.PERMISSION_DENIED,
         "let a role of this user read and write all keys of the log: etcdctl role grant-permission "
         "ROLE --prefix=true readwrite {prefix}/",
     ),
     "database space exceeded": (
-        Remedy.ROOM,
+        EtcdErrorKind.NO_SPACE,
         "free space (etcdctl compact, then defrag) or raise --quota-backend-bytes, and then run "
         "etcdctl alarm disarm",
     ),
     "too many operations in txn request": (
-        Remedy.PERSON,
+        EtcdErrorKind.MISCONFIGURED,
         "a transaction may have at most 128, including nested ones, or the value of --max-txn-ops",
     ),
     "duplicate key given in txn request": (
-        Remedy.PERSON,
+        EtcdErrorKind.MISCONFIGURED,
         "a transaction may write a key only once",
     ),
-    "request is too large": (Remedy.PERSON, _SIZE),
-    "received message larger than max": (Remedy.PERSON, _SIZE),
+    "request is too large": (EtcdErrorKind.MISCONFIGURED, _SIZE_ADVICE),
+    "received message larger than max": (EtcdErrorKind.MISCONFIGURED, _SIZE_ADVICE),
 }

@@ -13,19 +13,19 @@ from typing import Any
 
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareTarget,
     Delete,
     Get,
+    KVTransaction,
     Put,
-    Register,
-    Target,
+    PutIfAbsent,
 )
 
 _UNSIGNED = (1 << 64) - 1
-_KEPT = range(1 << 16)
+_CACHED_RANGE = range(1 << 16)
 
 
-class _Numbers(dict[int, bytes]):
+class _VarintCache(dict[int, bytes]):
     """Maps integers to protobuf varints, and caches the small ones, which are mostly lengths."""
 
     def __missing__(self, number: int) -> bytes:
@@ -34,38 +34,38 @@ class _Numbers(dict[int, bytes]):
             encoded.append(remaining & 127 | 128)
             remaining >>= 7
         encoded.append(remaining)
-        if number in _KEPT:
+        if number in _CACHED_RANGE:
             self[number] = bytes(encoded)
         return bytes(encoded)
 
 
-_NUMBERS = _Numbers()
+_VARINTS = _VarintCache()
 
 
-def step_request(txn: Conditional) -> bytes:
+def encode_txn(txn: KVTransaction) -> bytes:
     """Encode a `TxnRequest`."""
     parts: list[bytes] = []
     for compare in txn.compares:
-        content = _compare(compare)
-        parts += (b"\x0a", _NUMBERS[len(content)], content)
+        content = _encode_compare(compare)
+        parts += (b"\x0a", _VARINTS[len(content)], content)
     for branch_tag, operations in ((b"\x12", txn.then), (b"\x1a", txn.otherwise)):
         for operation in operations:
-            tag, encode = _OPERATIONS[type(operation)]
+            tag, encode = _ENCODERS[type(operation)]
             content = encode(operation)
-            size = _NUMBERS[len(content)]
-            parts += (branch_tag, _NUMBERS[1 + len(size) + len(content)], tag, size, content)
+            size = _VARINTS[len(content)]
+            parts += (branch_tag, _VARINTS[1 + len(size) + len(content)], tag, size, content)
     return b"".join(parts)
 
 
-def get_request(get: Get) -> bytes:
+def encode_get(get: Get) -> bytes:
     """Encode a `RangeRequest`, which is linearizable by default."""
-    request = b"\x0a%b%b" % (_NUMBERS[len(get.key)], get.key)
+    request = b"\x0a%b%b" % (_VARINTS[len(get.key)], get.key)
     if get.end:
-        request += b"\x12%b%b" % (_NUMBERS[len(get.end)], get.end)
+        request += b"\x12%b%b" % (_VARINTS[len(get.end)], get.end)
     if get.limit:
-        request += b"\x18" + _NUMBERS[get.limit]
+        request += b"\x18" + _VARINTS[get.limit]
     if get.revision:
-        request += b"\x20" + _NUMBERS[get.revision]
+        request += b"\x20" + _VARINTS[get.revision]
     if get.keys_only:
         request += b"\x40\x01"
     if get.count_only:
@@ -73,66 +73,76 @@ def get_request(get: Get) -> bytes:
     return request
 
 
-def compaction_request(revision: int) -> bytes:
+def encode_compaction(revision: int) -> bytes:
     """Encode a `CompactionRequest`."""
-    return b"\x08" + _NUMBERS[revision]
+    return b"\x08" + _VARINTS[revision]
 
 
-def authentication_request(user: str, password: str) -> bytes:
+def encode_authentication(user: str, password: str) -> bytes:
     """Encode an `AuthenticateRequest`."""
     name, secret = user.encode(), password.encode()
-    return b"\x0a%b%b\x12%b%b" % (_NUMBERS[len(name)], name, _NUMBERS[len(secret)], secret)
+    return b"\x0a%b%b\x12%b%b" % (_VARINTS[len(name)], name, _VARINTS[len(secret)], secret)
 
 
-def _put(put: Put) -> bytes:
+def _encode_put(put: Put) -> bytes:
     key, value = put.key, put.value
-    request = b"\x0a%b%b\x12%b%b" % (_NUMBERS[len(key)], key, _NUMBERS[len(value)], value)
-    return request + b"\x18" + _NUMBERS[put.lease] if put.lease else request
+    request = b"\x0a%b%b\x12%b%b" % (_VARINTS[len(key)], key, _VARINTS[len(value)], value)
+    return request + b"\x18" + _VARINTS[put.lease] if put.lease else request
 
 
-def _register(put: Register) -> bytes:
+def _encode_put_if_absent(put: PutIfAbsent) -> bytes:
     """Encode a `PutIfAbsent` to the same bytes as the equivalent `KVTransaction`."""
-    key = b"%b%b" % (_NUMBERS[len(put.key)], put.key)
+    key = b"%b%b" % (_VARINTS[len(put.key)], put.key)
     compare = b"\x08\x00\x10\x01\x1a%b\x28\x00" % key  # create_revision == 0
-    request = b"\x0a%b%b%b" % (_NUMBERS[len(compare)], compare, _put_of(key, put.value))
-    if not put.rest:
+    request = b"\x0a%b%b%b" % (
+        _VARINTS[len(compare)],
+        compare,
+        _encode_put_operation(key, put.value),
+    )
+    if not put.extra_value:
         return request
-    return request + _put_of(b"%b%b" % (_NUMBERS[len(put.beside)], put.beside), put.rest)
-
-
-def _put_of(key: bytes, value: bytes) -> bytes:
-    """Encode a put in the success branch of a transaction. `key` includes its length prefix."""
-    put = b"\x0a%b\x12%b%b" % (key, _NUMBERS[len(value)], value)
-    size = _NUMBERS[len(put)]
-    return b"\x12%b\x12%b%b" % (_NUMBERS[1 + len(size) + len(put)], size, put)
-
-
-def _delete(delete: Delete) -> bytes:
-    request = b"\x0a%b%b" % (_NUMBERS[len(delete.key)], delete.key)
-    return (
-        request + b"\x12%b%b" % (_NUMBERS[len(delete.end)], delete.end) if delete.end else request
+    return request + _encode_put_operation(
+        b"%b%b" % (_VARINTS[len(put.extra_key)], put.extra_key), put.extra_value
     )
 
 
-_OPERATIONS: dict[type, tuple[bytes, Callable[[Any], bytes]]] = {
-    Get: (b"\x0a", get_request),
-    Put: (b"\x12", _put),
-    Delete: (b"\x1a", _delete),
-    Conditional: (b"\x22", step_request),
-    Register: (b"\x22", _register),
+def _encode_put_operation(key: bytes, value: bytes) -> bytes:
+    """Encode a put in the success branch of a transaction. `key` includes its length prefix."""
+    put = b"\x0a%b\x12%b%b" % (key, _VARINTS[len(value)], value)
+    size = _VARINTS[len(put)]
+    return b"\x12%b\x12%b%b" % (_VARINTS[1 + len(size) + len(put)], size, put)
+
+
+def _encode_delete(delete: Delete) -> bytes:
+    request = b"\x0a%b%b" % (_VARINTS[len(delete.key)], delete.key)
+    return (
+        request + b"\x12%b%b" % (_VARINTS[len(delete.end)], delete.end) if delete.end else request
+    )
+
+
+_ENCODERS: dict[type, tuple[bytes, Callable[[Any], bytes]]] = {
+    Get: (b"\x0a", encode_get),
+    Put: (b"\x12", _encode_put),
+    Delete: (b"\x1a", _encode_delete),
+    KVTransaction: (b"\x22", encode_txn),
+    PutIfAbsent: (b"\x22", _encode_put_if_absent),
 }
 
-_COMPARED = {Target.VERSION: 0x20, Target.CREATED: 0x28, Target.MODIFIED: 0x30}
+_COMPARE_TAGS = {
+    CompareTarget.VERSION: 0x20,
+    CompareTarget.CREATED: 0x28,
+    CompareTarget.MODIFIED: 0x30,
+}
 
 
-def _compare(compare: Compare) -> bytes:
+def _encode_compare(compare: Compare) -> bytes:
     # `_value_` avoids the cost of `value`, a descriptor written in Python.
     relation, target, key = compare.relation._value_, compare.target, compare.key
-    start = b"\x08%c\x10%c\x1a%b%b" % (relation, target._value_, _NUMBERS[len(key)], key)
+    start = b"\x08%c\x10%c\x1a%b%b" % (relation, target._value_, _VARINTS[len(key)], key)
     if isinstance(compare.value, bytes):
-        request = b"%b\x3a%b%b" % (start, _NUMBERS[len(compare.value)], compare.value)
+        request = b"%b\x3a%b%b" % (start, _VARINTS[len(compare.value)], compare.value)
     else:
-        request = b"%b%c%b" % (start, _COMPARED[target], _NUMBERS[compare.value])
+        request = b"%b%c%b" % (start, _COMPARE_TAGS[target], _VARINTS[compare.value])
     if compare.end:
-        request += b"\x82\x04%b%b" % (_NUMBERS[len(compare.end)], compare.end)
+        request += b"\x82\x04%b%b" % (_VARINTS[len(compare.end)], compare.end)
     return request

@@ -5,11 +5,11 @@ from __future__ import annotations
 import ssl
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.stores import security
 
 
-def tls_context(url: EtcdPlace) -> ssl.SSLContext | None:
+def tls_context(url: EtcdURL) -> ssl.SSLContext | None:
     """Return a TLS context for HTTP/2, or None without TLS. Raises `ConfigurationError`."""
     context = security.tls_context(url)
     if context is not None:
@@ -17,7 +17,7 @@ def tls_context(url: EtcdPlace) -> ssl.SSLContext | None:
     return context
 
 
-def mend_tls(endpoint: str, error: ssl.SSLError) -> ConfigurationError:
+def tls_handshake_error(endpoint: str, error: ssl.SSLError) -> ConfigurationError:
     """Return an error that explains a failed handshake and its fix."""
-    explanation = security.explain_tls_error(EtcdPlace, error)
+    explanation = security.explain_tls_error(EtcdURL, error)
     return ConfigurationError(f"TLS handshake with etcd at {endpoint} failed: {explanation}")

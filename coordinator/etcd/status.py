@@ -8,7 +8,7 @@ SURPLUS_SLACK = 1000
 """Tolerance for `surplus`, whose two terms are read at different times while clients write."""
 
 
-class MemberStatus(msgspec.Struct, frozen=True):
+class EtcdMemberStatus(msgspec.Struct, frozen=True):
     """The status that one endpoint reports. Sizes are in bytes.
 
     Attributes:

@@ -11,7 +11,7 @@ from types import MappingProxyType, TracebackType
 from typing import Any, Protocol
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import Engine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LockLost,
@@ -19,34 +19,34 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.log.base import Attempt
+from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import HeldLock, LogId
 from syncpoint.coordinator.runtime import fork
 
 RELEASE_WAIT_SECONDS = 1.0
 """How long the end of a block waits for the log; the release then continues in the background."""
 
-_held_here: ContextVar[tuple[Lock, ...]] = ContextVar("syncpoint_locks", default=())
+_current_locks: ContextVar[tuple[Lock, ...]] = ContextVar("syncpoint_locks", default=())
 
 
-class LockHome(Protocol):
+class LockCoordinator(Protocol):
     """The part of a coordinator that its locks use."""
 
     settings: Settings
     blocking: Any
 
-    def engine(self) -> Engine:
+    def engine(self) -> TransactionEngine:
         """Return the engine. Raises `TransactionError` if the coordinator is not open."""
 
     def refuse_lock(self) -> None:
         """Raise `TransactionError` if no lock may be acquired in the current context."""
 
 
-class Held(Protocol):
+class LockHandle(Protocol):
     """The view that transactions and participants have of a lock held by a block or a saga."""
 
     @property
-    def coordinator(self) -> LockHome:
+    def coordinator(self) -> LockCoordinator:
         """The coordinator through which the lock was acquired."""
 
     @property
@@ -78,7 +78,7 @@ class Lock:
 
     def __init__(
         self,
-        coordinator: LockHome,
+        coordinator: LockCoordinator,
         names: Sequence[object],
         ttl: float,
         wait: float | None,
@@ -90,14 +90,14 @@ class Lock:
         self.coordinator = coordinator
         self.ttl_ms = int(ttl * 1000)
         self._wait = wait or 0.0
-        self._keeps_ms = 0
-        self._engine: Engine | None = None
-        self._held: dict[str, Attempt] = {}
+        self._retention_ms = 0
+        self._engine: TransactionEngine | None = None
+        self._held: dict[str, KeyAttempt] = {}
         self._lost: tuple[str, str] | None = None
         self._owner: object = None
         """The task or thread that entered the block; None outside the block."""
         self._process = 0
-        self._token: Token[tuple[Lock, ...]] | None = None
+        self._context_token: Token[tuple[Lock, ...]] | None = None
 
     def __repr__(self) -> str:
         state = "lost" if self._lost else "held" if self._held else "not held"
@@ -121,7 +121,7 @@ class Lock:
         held = [HeldLock(name, entry.transaction) for name, entry in self._held.items()]
         for entry in held:
             # After the retention period, resources may purge later tokens and accept this one.
-            if now_ms() - entry.token > self._keeps_ms * 3 // 4:
+            if now_ms() - entry.token > self._retention_ms * 3 // 4:
                 raise self.lose(entry.name, "it was not renewed for so long that it is forgotten")
         return held
 
@@ -165,7 +165,7 @@ class Lock:
         assert self._engine is not None
         return self._engine.identity.id
 
-    def is_for(self, engine: Engine) -> bool:
+    def is_for(self, engine: TransactionEngine) -> bool:
         """Check which coordinator the lock belongs to.
 
         Args:
@@ -178,17 +178,17 @@ class Lock:
 
     # On the event loop of the coordinator.
 
-    async def _take(self) -> None:
+    async def _acquire(self) -> None:
         engine = self._engine = self.coordinator.engine()
-        self._keeps_ms = int(engine.settings.key_retention * 1000)
+        self._retention_ms = int(engine.settings.key_retention * 1000)
         self._lost, self._process = None, fork.number
         deadline = engine.loop.time() + self._wait
         try:
             for name in self.names:
-                acquisition = taking.Taking(engine, name, engine.member, self.ttl_ms)
-                self._held[name] = await acquisition.take(deadline)
+                acquisition = taking.LockAcquisition(engine, name, engine.member, self.ttl_ms)
+                self._held[name] = await acquisition.acquire(deadline)
         except BaseException:
-            taking.in_background(self._give_back())
+            taking.run_in_background(self._release())
             raise
 
     async def _renew(self) -> None:
@@ -200,17 +200,19 @@ class Lock:
                 raise self.lose(lock.name, "it was taken over before it was renewed")
             self._held[lock.name] = renewed
 
-    async def _give_back(self) -> None:
+    async def _release(self) -> None:
         engine, held, self._held = self._engine, self._held, {}
         assert engine is not None
         if not held:
             return
         releases = {
-            name: taking.in_background(taking.release(engine, name, attempt))
+            name: taking.run_in_background(taking.release(engine, name, attempt))
             for name, attempt in held.items()
         }
         # After the ttl a takeover is likely, and the caller must learn of it even from a slow log.
-        has_expired = not all(rules.seconds_left(attempt, now_ms()) for attempt in held.values())
+        has_expired = not all(
+            rules.seconds_remaining(attempt, now_ms()) for attempt in held.values()
+        )
         await asyncio.wait(releases.values(), timeout=None if has_expired else RELEASE_WAIT_SECONDS)
         # A later result is ignored: by then this object may be in use for another block.
         for name, release in releases.items():
@@ -227,7 +229,7 @@ class Lock:
             )
         own_locks = [
             lock
-            for lock in held_here()
+            for lock in current_locks()
             if (lock.coordinator, lock._owner) == (self.coordinator, owner)
         ]
         if duplicates := {name for lock in own_locks for name in lock.names}.intersection(
@@ -241,17 +243,17 @@ class Lock:
         self._owner, self._process = owner, fork.number
 
     def _enter(self) -> None:
-        self._token = _held_here.set((*_held_here.get(), self))
+        self._context_token = _current_locks.set((*_current_locks.get(), self))
 
     def _leave(self) -> bool:
         """Leave the block. Return False in a forked child, which has nothing to release."""
-        token, self._token, self._owner = self._token, None, None
+        token, self._context_token, self._owner = self._context_token, None, None
         if token is not None:
             with suppress(ValueError):  # a framework may leave the block in another context
-                _held_here.reset(token)
+                _current_locks.reset(token)
         return self._process == fork.number
 
-    def _tell(self, error: BaseException | None) -> None:
+    def _raise_if_lost(self, error: BaseException | None) -> None:
         """Raise `LockLost` if the lock was lost and the block raised nothing itself.
 
         With `guards_all` every write has checked the token, so the loss need not be reported.
@@ -274,7 +276,7 @@ class AsyncLock(Lock):
     async def __aenter__(self) -> AsyncLock:
         self._begin(asyncio.current_task())
         try:
-            await self._take()
+            await self._acquire()
         except BaseException:
             self._owner = None
             raise
@@ -288,8 +290,8 @@ class AsyncLock(Lock):
         traceback: TracebackType | None,
     ) -> None:
         if self._leave():
-            await asyncio.shield(taking.in_background(self._give_back()))
-            self._tell(error)
+            await asyncio.shield(taking.run_in_background(self._release()))
+            self._raise_if_lost(error)
 
 
 class BlockingLock(Lock):
@@ -306,7 +308,7 @@ class BlockingLock(Lock):
     def __enter__(self) -> BlockingLock:
         self._begin(threading.get_ident())
         try:
-            self.coordinator.blocking.run(self._take())
+            self.coordinator.blocking.run(self._acquire())
         except BaseException:
             self._owner = None
             raise
@@ -321,21 +323,21 @@ class BlockingLock(Lock):
     ) -> None:
         if self._leave():
             with suppress(TransactionError):  # a closed coordinator holds no locks
-                self.coordinator.blocking.run(self._give_back())
-            self._tell(error)
+                self.coordinator.blocking.run(self._release())
+            self._raise_if_lost(error)
 
 
-def held_here() -> Sequence[Lock]:
+def current_locks() -> Sequence[Lock]:
     """Return the locks whose blocks enclose the calling task or thread, outermost first."""
-    return [lock for lock in _held_here.get() if lock._held and lock._process == fork.number]
+    return [lock for lock in _current_locks.get() if lock._held and lock._process == fork.number]
 
 
-def check_seconds(name: str, value: float, maximum: float, least: float = 0.001) -> float:
+def check_seconds(name: str, value: float, maximum: float, minimum: float = 0.001) -> float:
     """Return `value` if it is a number of seconds within the bounds.
 
     Raises `ConfigurationError` otherwise, with `name` in the message.
     """
-    if type(value) not in (int, float) or not least <= value <= maximum:
-        bounds = f"{least:g} to {maximum:g}" if maximum < float("inf") else f"{least:g} or more"
+    if type(value) not in (int, float) or not minimum <= value <= maximum:
+        bounds = f"{minimum:g} to {maximum:g}" if maximum < float("inf") else f"{minimum:g} or more"
         raise ConfigurationError(f"{name} is {value!r}: give seconds, {bounds}")
     return value

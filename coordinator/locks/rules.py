@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Sequence
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.base import Attempt
+from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import (
     MemberId,
     RunId,
@@ -21,7 +21,7 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 
-NAME_BYTES_MAX = 512
+MAX_NAME_BYTES = 512
 _CONTROL = re.compile("[\0-\x1f\x7f]")
 _RANDOM = slice(19, None)
 """The random part of an id's text, after its timestamp and version."""
@@ -53,9 +53,9 @@ def check_name(name: object) -> str:
         raise ConfigurationError(
             f"the lock's name {name!r:.80} is not valid Unicode: {error}"
         ) from None
-    if not 1 <= size <= NAME_BYTES_MAX:
+    if not 1 <= size <= MAX_NAME_BYTES:
         raise ConfigurationError(
-            f"a lock's name has 1 to {NAME_BYTES_MAX} bytes, this one {size}: {name!r:.80}"
+            f"a lock's name has 1 to {MAX_NAME_BYTES} bytes, this one {size}: {name!r:.80}"
         )
     return composed
 
@@ -67,13 +67,15 @@ def ticket_after(new_id: TransactionId, previous: TransactionId | None) -> Trans
     return TransactionId(id_floor(id_time_ms(previous) + 1)[: _RANDOM.start] + new_id[_RANDOM])
 
 
-def seconds_left(held: Attempt, clock_ms: int) -> float:
+def seconds_remaining(held: KeyAttempt, clock_ms: int) -> float:
     """Return the time until a lock expires, given the holder's own clock `clock_ms`."""
     remaining_ms = id_time_ms(held.transaction) + held.timeout_ms - clock_ms
     return min(max(remaining_ms, 0), held.timeout_ms) / 1000
 
 
-def renewed(held: Attempt, new_id: TransactionId, ttl_ms: int, retention_ms: int) -> Attempt:
+def build_renewal(
+    held: KeyAttempt, new_id: TransactionId, ttl_ms: int, retention_ms: int
+) -> KeyAttempt:
     """Return the lock's record extended to `ttl_ms` after the timestamp of `new_id`.
 
     The ticket, and so the token, is kept until its age is a quarter of `retention_ms`, after which
@@ -82,18 +84,18 @@ def renewed(held: Attempt, new_id: TransactionId, ttl_ms: int, retention_ms: int
     """
     age_ms = id_time_ms(new_id) - id_time_ms(held.transaction)
     if age_ms > retention_ms // 4:
-        return Attempt(ticket_after(new_id, held.transaction), ttl_ms, held.member)
+        return KeyAttempt(ticket_after(new_id, held.transaction), ttl_ms, held.member)
     timeout_ms = max(age_ms, 0) + ttl_ms
     if timeout_ms < held.timeout_ms or (age_ms < 0 and timeout_ms == held.timeout_ms):
         timeout_ms = held.timeout_ms + 1
-    return Attempt(held.transaction, timeout_ms, held.member)
+    return KeyAttempt(held.transaction, timeout_ms, held.member)
 
 
-def run_of(holder: MemberId) -> RunId | None:
+def holder_to_run(holder: MemberId) -> RunId | None:
     """Return the saga run that a holder id denotes, or None if the holder is a process."""
     return RunId(holder) if "-" in holder else None
 
 
-def holder_of(run: RunId) -> MemberId:
+def run_to_holder(run: RunId) -> MemberId:
     """Return the holder id of a saga run, which takes the place of a member id."""
     return MemberId(run)

@@ -24,53 +24,53 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from syncpoint.coordinator.log.base import Log
-    from syncpoint.coordinator.log.register import Register
-    from syncpoint.coordinator.members.base import Beat, Members
+    from syncpoint.coordinator.log.register import LogState
+    from syncpoint.coordinator.members.base import Heartbeat, Membership
     from syncpoint.coordinator.model import MemberId
 
-_KINDS = (
+_URL_HINT = (
     "use memory:, memory:NAME, sqlite:///relative.db, sqlite:////absolute/path.db, "
     "postgresql://log@host/database, paxos://log@host,host,host/database, or etcd://, "
     "zookeeper:// or consul:// with host,host/prefix"
 )
-_NOT_BUILT = frozenset({"http", "https"})
+_UNSUPPORTED_SCHEMES = frozenset({"http", "https"})
 
-_named: dict[str, tuple[Register, dict[MemberId, Beat]]] = {}
+_named_memory_logs: dict[str, tuple[LogState, dict[MemberId, Heartbeat]]] = {}
 """Named in-memory logs, which last as long as the process."""
 
 
-def open_log(url: str) -> tuple[Log, Members]:
+def open_log(url: str) -> tuple[Log, Membership]:
     """Return the log and the membership for a URL, not yet opened or joined.
 
     Accesses no file. Raises `ConfigurationError` that names the invalid part of the URL.
     """
     if not isinstance(url, str):
-        raise ConfigurationError(f"the log is {url!r}, which is not a URL: {_KINDS}")
+        raise ConfigurationError(f"the log is {url!r}, which is not a URL: {_URL_HINT}")
     scheme, colon, rest = url.partition(":")
     if not colon:
-        raise ConfigurationError(f"the log's URL {url!r} has no scheme before a colon: {_KINDS}")
+        raise ConfigurationError(f"the log's URL {url!r} has no scheme before a colon: {_URL_HINT}")
     if scheme == "memory":
-        return _memory(rest)
+        return _open_memory(rest)
     if scheme == "sqlite":
-        return _sqlite(rest)
-    if scheme in _SHARED:
-        return _SHARED[scheme](url)
+        return _open_sqlite(rest)
+    if scheme in _NETWORK_BACKENDS:
+        return _NETWORK_BACKENDS[scheme](url)
     # Other URLs may hold a password, so only the scheme is shown.
     intended = scheme.strip(" \t\r\n\"'").lower().partition("+")[0]
-    if intended in ("memory", "sqlite", *_SHARED):
+    if intended in ("memory", "sqlite", *_NETWORK_BACKENDS):
         raise ConfigurationError(
             f"the log's URL begins with {scheme + colon!r}: write {intended}: in lower "
             "case, without "
             "the name of a driver, and without quotes or spaces around the URL"
         )
-    if scheme in _NOT_BUILT:
+    if scheme in _UNSUPPORTED_SCHEMES:
         raise ConfigurationError(
-            f"a log of the kind {scheme}: is not built into this version: {_KINDS}"
+            f"a log of the kind {scheme}: is not built into this version: {_URL_HINT}"
         )
-    raise ConfigurationError(f"there is no log of the kind {scheme}: {_KINDS}")
+    raise ConfigurationError(f"there is no log of the kind {scheme}: {_URL_HINT}")
 
 
-def file_of(url: str) -> Path | None:
+def get_log_file(url: str) -> Path | None:
     """Return the path of an SQLite log, or None for other logs. Raises like `open_log`."""
     from syncpoint.coordinator.log.sqlite import SQLiteLog
 
@@ -78,100 +78,100 @@ def file_of(url: str) -> Path | None:
     return log.path if isinstance(log, SQLiteLog) else None
 
 
-def _memory(name: str) -> tuple[Log, Members]:
-    from syncpoint.coordinator.log.memory import MemoryLog, new_register
-    from syncpoint.coordinator.members.local import LocalMembers
+def _open_memory(name: str) -> tuple[Log, Membership]:
+    from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
+    from syncpoint.coordinator.members.local import MemoryMembership
 
     if "/" in name or "?" in name:
         raise ConfigurationError(
             f"the log's URL memory:{name} has a path: write memory: or memory:NAME"
         )
     if not name:
-        return MemoryLog(), LocalMembers()
-    if name not in _named:
-        _named[name] = new_register(), {}
-    register, table = _named[name]
-    return MemoryLog(register), LocalMembers(table)
+        return MemoryLog(), MemoryMembership()
+    if name not in _named_memory_logs:
+        _named_memory_logs[name] = new_log_state(), {}
+    register, table = _named_memory_logs[name]
+    return MemoryLog(register), MemoryMembership(table)
 
 
-def _sqlite(rest: str) -> tuple[Log, Members]:
+def _open_sqlite(rest: str) -> tuple[Log, Membership]:
     from syncpoint.coordinator.log.sqlite import SQLiteLog
-    from syncpoint.coordinator.members.files import FileMembers
+    from syncpoint.coordinator.members.files import FileMembership
 
-    path = _path(rest)
+    path = _parse_sqlite_path(rest)
     log = SQLiteLog(path)
-    return log, FileMembers(log.path.with_name(log.path.name + ".members"))
+    return log, FileMembership(log.path.with_name(log.path.name + ".members"))
 
 
-def _etcd(url: str) -> tuple[Log, Members]:
-    from syncpoint.coordinator.etcd.client import Etcd
-    from syncpoint.coordinator.etcd.place import EtcdPlace
+def _open_etcd(url: str) -> tuple[Log, Membership]:
+    from syncpoint.coordinator.etcd.client import EtcdStore
+    from syncpoint.coordinator.etcd.place import EtcdURL
     from syncpoint.coordinator.log.etcd import EtcdLog
-    from syncpoint.coordinator.members.shared import SharedMembers
+    from syncpoint.coordinator.members.shared import KVMembership
 
-    location = EtcdPlace.parse(url)
+    location = EtcdURL.parse(url)
     log = EtcdLog(location)
-    return log, SharedMembers(location.prefix, log.guarded(partial(Etcd, location)))
+    return log, KVMembership(location.prefix, log.guarded(partial(EtcdStore, location)))
 
 
-def _zookeeper(url: str) -> tuple[Log, Members]:
+def _open_zookeeper(url: str) -> tuple[Log, Membership]:
     from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
-    from syncpoint.coordinator.members.shared import SharedMembers
-    from syncpoint.coordinator.zookeeper.client import ZooKeeper
-    from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+    from syncpoint.coordinator.members.shared import KVMembership
+    from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
+    from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 
-    location = ZooKeeperPlace.parse(url)
+    location = ZooKeeperURL.parse(url)
     log = ZooKeeperLog(location)
-    return log, SharedMembers(location.prefix, log.guarded(partial(ZooKeeper, location)))
+    return log, KVMembership(location.prefix, log.guarded(partial(ZooKeeperStore, location)))
 
 
-def _consul(url: str) -> tuple[Log, Members]:
-    from syncpoint.coordinator.consul.client import Consul
-    from syncpoint.coordinator.consul.place import ConsulPlace
+def _open_consul(url: str) -> tuple[Log, Membership]:
+    from syncpoint.coordinator.consul.client import ConsulStore
+    from syncpoint.coordinator.consul.place import ConsulURL
     from syncpoint.coordinator.log.consul import ConsulLog
-    from syncpoint.coordinator.members.shared import SharedMembers
+    from syncpoint.coordinator.members.shared import KVMembership
 
-    location = ConsulPlace.parse(url)
+    location = ConsulURL.parse(url)
     log = ConsulLog(location)
-    return log, SharedMembers(location.prefix, log.guarded(partial(Consul, location)))
+    return log, KVMembership(location.prefix, log.guarded(partial(ConsulStore, location)))
 
 
-def _postgresql(url: str) -> tuple[Log, Members]:
+def _open_postgresql(url: str) -> tuple[Log, Membership]:
     from syncpoint.coordinator.log.postgresql import PostgreSQLLog
     from syncpoint.coordinator.log.postgresql.log import PREFIX
-    from syncpoint.coordinator.members.shared import SharedMembers
-    from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+    from syncpoint.coordinator.members.shared import KVMembership
+    from syncpoint.coordinator.postgresql.place import PostgresURL
 
-    log = PostgreSQLLog(PostgreSQLPlace.parse(url))
-    return log, SharedMembers(PREFIX, log.guarded(log.connect_heartbeats))
+    log = PostgreSQLLog(PostgresURL.parse(url))
+    return log, KVMembership(PREFIX, log.guarded(log.connect_heartbeats))
 
 
-def _paxos(url: str) -> tuple[Log, Members]:
+def _open_paxos(url: str) -> tuple[Log, Membership]:
     from syncpoint.coordinator.log.paxos import PaxosLog
     from syncpoint.coordinator.log.paxos.log import PREFIX
-    from syncpoint.coordinator.members.shared import SharedMembers
-    from syncpoint.coordinator.paxos.client import Paxos
-    from syncpoint.coordinator.paxos.place import PaxosPlace
+    from syncpoint.coordinator.members.shared import KVMembership
+    from syncpoint.coordinator.paxos.client import PaxosStore
+    from syncpoint.coordinator.paxos.place import PaxosURL
 
-    location = PaxosPlace.parse(url)
-    return PaxosLog(location), SharedMembers(PREFIX, partial(Paxos, location))
+    location = PaxosURL.parse(url)
+    return PaxosLog(location), KVMembership(PREFIX, partial(PaxosStore, location))
 
 
-_SHARED: dict[str, Callable[[str], tuple[Log, Members]]] = {
-    "postgresql": _postgresql,
-    "postgres": _postgresql,
-    "paxos": _paxos,
-    "etcd": _etcd,
-    "etcds": _etcd,
-    "zookeeper": _zookeeper,
-    "zookeepers": _zookeeper,
-    "consul": _consul,
-    "consuls": _consul,
+_NETWORK_BACKENDS: dict[str, Callable[[str], tuple[Log, Membership]]] = {
+    "postgresql": _open_postgresql,
+    "postgres": _open_postgresql,
+    "paxos": _open_paxos,
+    "etcd": _open_etcd,
+    "etcds": _open_etcd,
+    "zookeeper": _open_zookeeper,
+    "zookeepers": _open_zookeeper,
+    "consul": _open_consul,
+    "consuls": _open_consul,
 }
 """Factories of the logs that several machines can share, by URL scheme."""
 
 
-def _path(rest: str) -> str:
+def _parse_sqlite_path(rest: str) -> str:
     url = f"sqlite:{rest}"
     for separator in "?#":
         if separator in rest:
@@ -192,7 +192,7 @@ def _path(rest: str) -> str:
     if path == ":memory:":
         raise ConfigurationError(f"the log's URL {url} names no file: write memory: instead")
     if not path.strip("/"):
-        raise ConfigurationError(f"the log's URL {url} has an empty path: {_KINDS}")
+        raise ConfigurationError(f"the log's URL {url} has an empty path: {_URL_HINT}")
     if path.endswith("/"):
         raise ConfigurationError(f"the log's URL {url} names a directory: add a file's name to it")
     return path

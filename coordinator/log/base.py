@@ -22,26 +22,26 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.timing import Watch
+from syncpoint.coordinator.log.timing import LatencyObserver
 from syncpoint.coordinator.model import (
     BranchId,
+    BranchOutcomeKind,
     Claim,
     Decision,
-    EndingKind,
+    DecisionSQLBuilder,
     HeldLock,
-    Home,
     LogId,
+    LogLocation,
     MemberId,
     SagaStart,
     TransactionId,
     Verdict,
-    Write,
 )
 
-PAGE = 1_000
+PAGE_SIZE = 1_000
 """Number of records that are read or purged in one request."""
 
-LASTING_MS = 2**40
+PERMANENT_TIMEOUT_MS = 2**40
 """Timeout of an attempt that is never purged. Such an attempt is only ever replaced."""
 
 
@@ -67,7 +67,7 @@ class Proposal(msgspec.Struct, frozen=True):
     ended: BranchId | None = None
 
 
-class Record(msgspec.Struct, frozen=True):
+class DecisionRecord(msgspec.Struct, frozen=True):
     """The stored decision of a transaction and its progress.
 
     Attributes:
@@ -97,7 +97,7 @@ class Record(msgspec.Struct, frozen=True):
         return all(branch.id in self.ended for branch in self.decision.branches)
 
 
-class Stands(msgspec.Struct, frozen=True):
+class Recorded(msgspec.Struct, frozen=True):
     """Result of a proposal for which the log holds a decision.
 
     Attributes:
@@ -105,8 +105,8 @@ class Stands(msgspec.Struct, frozen=True):
         created: True if this proposal wrote the record.
     """
 
-    record: Record
-    ours: bool
+    record: DecisionRecord
+    created: bool
 
 
 class BelowHorizon(msgspec.Struct, frozen=True):
@@ -125,23 +125,23 @@ class ClaimHeld(msgspec.Struct, frozen=True):
     holder: TransactionId
 
 
-class LockGone(msgspec.Struct, frozen=True):
+class LockNotHeld(msgspec.Struct, frozen=True):
     """Result of a proposal that was rejected because a lock has another ticket, or none."""
 
     claim: Claim
 
 
-Answer = Stands | BelowHorizon | ClaimHeld | LockGone
+ProposalResult = Recorded | BelowHorizon | ClaimHeld | LockNotHeld
 
 
-class Reading(msgspec.Struct, frozen=True):
+class ReadResult(msgspec.Struct, frozen=True):
     """The record of a transaction, if any, and the horizon, read atomically."""
 
-    record: Record | None
+    record: DecisionRecord | None
     horizon: TransactionId
 
 
-class Attempt(msgspec.Struct, frozen=True):
+class KeyAttempt(msgspec.Struct, frozen=True):
     """The current attempt under a key. Other callers wait for it until it times out.
 
     Attributes:
@@ -168,10 +168,10 @@ class KeyState(msgspec.Struct, frozen=True):
     holder: TransactionId | None = None
     committed: bool = False
     attachment: bytes = b""
-    attempt: Attempt | None = None
+    attempt: KeyAttempt | None = None
 
 
-class Unreadable(msgspec.Struct, frozen=True):
+class UndecodableRecord(msgspec.Struct, frozen=True):
     """A record that cannot be decoded. It parks its own transaction and affects no other.
 
     It never counts as absent and is never deleted. `propose` and `read` raise `RecordUnreadable`
@@ -179,7 +179,7 @@ class Unreadable(msgspec.Struct, frozen=True):
     """
 
     transaction: TransactionId
-    why: str
+    reason: str
 
 
 class RecordUnreadable(LogUnavailable):
@@ -189,10 +189,10 @@ class RecordUnreadable(LogUnavailable):
     """
 
 
-class Page(msgspec.Struct, frozen=True):
+class RecordPage(msgspec.Struct, frozen=True):
     """One page of a scan in id order. `after` is the cursor, or None on the last page."""
 
-    records: tuple[Record | Unreadable, ...]
+    records: tuple[DecisionRecord | UndecodableRecord, ...]
     after: TransactionId | None
 
 
@@ -211,7 +211,7 @@ class LogIdentity(msgspec.Struct, frozen=True):
     """The horizon before it was last lowered, or 0; see `coordinator.log.lowered_horizon`."""
 
 
-class Mark(msgspec.Struct, frozen=True):
+class CompletionMark(msgspec.Struct, frozen=True):
     """A note that one branch of a committed transaction has completed."""
 
     transaction: TransactionId
@@ -229,7 +229,7 @@ class Incident(msgspec.Struct, frozen=True):
 
     gid: str
     participant: str
-    kind: EndingKind | None
+    kind: BranchOutcomeKind | None
     evidence: str
     noticed_ms: int
 
@@ -248,7 +248,7 @@ class Word(msgspec.Struct, frozen=True):
     given_ms: int
 
 
-class Resource(msgspec.Struct, frozen=True):
+class RegisteredResource(msgspec.Struct, frozen=True):
     """A participant that is registered in the log. The horizon waits for its sweeps.
 
     Attributes:
@@ -272,7 +272,7 @@ class DecisionLog(Protocol):
     async def close(self) -> None:
         """Complete accepted requests, then release all resources. Idempotent."""
 
-    def propose(self, proposal: Proposal) -> Awaitable[Answer]:
+    def propose(self, proposal: Proposal) -> Awaitable[ProposalResult]:
         """Record a decision unless the transaction has one. The result is durable.
 
         An implementation may return a future, which needs no task. Errors are raised when the
@@ -297,14 +297,14 @@ class DecisionLog(Protocol):
             ProtocolError: The decision is not delegated, or `answer` is neither COMMIT nor ABORT.
         """
 
-    async def read(self, transaction: TransactionId) -> Reading:
+    async def read(self, transaction: TransactionId) -> ReadResult:
         """Read a transaction's record. Above the horizon, no record means not decided yet."""
 
     async def read_key(self, claim: Claim) -> KeyState:
         """Return the holder of a claim, its result, and the most recent attempt."""
 
     async def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         """Atomically set the attempt of a key, if the key is not held and `expected` is current.
 
@@ -324,7 +324,7 @@ class DecisionLog(Protocol):
         """
 
 
-class Housekeeping(Protocol):
+class LogMaintenance(Protocol):
     """Log operations for completion marks, retention and the horizon. None decides a transaction.
 
     Each operation enforces the rules that make purging safe within one log transaction: the horizon
@@ -334,10 +334,10 @@ class Housekeeping(Protocol):
 
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
-    ) -> Page:
+    ) -> RecordPage:
         """Return up to `limit` records after an id, in id order."""
 
-    async def finish(self, marks: Sequence[Mark]) -> None:
+    async def finish(self, marks: Sequence[CompletionMark]) -> None:
         """Mark branches as complete. Branches that the record does not list are ignored.
 
         Marks may be written lazily: a lost mark only causes a repeated commit.
@@ -355,7 +355,7 @@ class Housekeeping(Protocol):
         a saga step is kept until its run is purged. An undecodable record is never deleted.
         """
 
-    async def register(self, name: str, identity: str, now_ms: int) -> Resource:
+    async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         """Register a resource so that the horizon waits for it. Existing state is kept.
 
         A new resource counts as swept at `now_ms` with its low watermark at the horizon, so the
@@ -373,7 +373,7 @@ class Housekeeping(Protocol):
         is not registered.
         """
 
-    async def resources(self) -> Sequence[Resource]:
+    async def resources(self) -> Sequence[RegisteredResource]:
         """Return all registered resources."""
 
     async def remember(self, name: str, past: str) -> None:
@@ -392,7 +392,7 @@ class Housekeeping(Protocol):
     async def report(self, incident: Incident) -> None:
         """Store an incident. The first report for a gid wins."""
 
-    async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, Attempt]:
+    async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         """Return up to `limit` attempts in a key space whose keys follow `after`, in key order.
 
         An empty `after` starts at the beginning.
@@ -415,10 +415,10 @@ class Housekeeping(Protocol):
         """Return all operator decisions, oldest first."""
 
 
-class Log(DecisionLog, Housekeeping, Protocol):
+class Log(DecisionLog, LogMaintenance, Protocol):
     """A complete decision log. `watch`, if set, measures the latency of each request."""
 
-    watch: Watch | None
+    watch: LatencyObserver | None
 
     @property
     def full(self) -> str:
@@ -426,30 +426,30 @@ class Log(DecisionLog, Housekeeping, Protocol):
 
 
 @runtime_checkable
-class CarriedLog(Protocol):
+class ColocatedLog(Protocol):
     """A log in a database, where a participant's own transaction can record the decision."""
 
     @property
-    def home(self) -> Home | None:
+    def home(self) -> LogLocation | None:
         """The location of the log, or None if it is not known yet."""
 
-    def written(self, proposal: Proposal) -> Write:
+    def build_write(self, proposal: Proposal) -> DecisionSQLBuilder:
         """Return a write that records the proposal like `propose`, inside any transaction."""
 
-    async def refusal(self, proposal: Proposal) -> Answer | None:
+    async def explain_rejection(self, proposal: Proposal) -> ProposalResult | None:
         """Return the reason why a proposal was not recorded, or None if nothing blocks it."""
 
-    def note_carried(self, transaction: TransactionId) -> None:
+    def note_colocated_commit(self, transaction: TransactionId) -> None:
         """Note that a participant's transaction has durably committed this decision."""
 
 
-async def every_record(
-    log: Housekeeping, *, unfinished_only: bool = True
-) -> AsyncIterator[Record | Unreadable]:
+async def scan_all_records(
+    log: LogMaintenance, *, unfinished_only: bool = True
+) -> AsyncIterator[DecisionRecord | UndecodableRecord]:
     """Yield the records in id order, reading one page at a time."""
     after: TransactionId | None = None
     while True:
-        page = await log.scan(after, PAGE, unfinished_only=unfinished_only)
+        page = await log.scan(after, PAGE_SIZE, unfinished_only=unfinished_only)
         for record in page.records:
             yield record
         after = page.after

@@ -31,20 +31,20 @@ from syncpoint.coordinator.model import (
 )
 
 FORMAT_VERSION = 1
-RECORD_BYTES_MAX = 1024 * 1024
+MAX_RECORD_BYTES = 1024 * 1024
 
 TRANSACTION_BYTES = 16
 BRANCH_BYTES = 8
 
 
-class _Part(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _EncodedBranch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The fields of a branch other than its ids."""
 
     participant: str
     token: bytes
 
 
-class _Body(msgspec.Struct, array_like=True, frozen=True):
+class _EncodedRecord(msgspec.Struct, array_like=True, frozen=True):
     """The layout of a record. For speed, `encode` writes plain tuples with the same layout.
 
     `ids` holds the member id and the branch id of each branch, 16 bytes together, in the order of
@@ -53,8 +53,8 @@ class _Body(msgspec.Struct, array_like=True, frozen=True):
 
     verdict: Verdict
     ids: bytes = b""
-    parts: tuple[_Part, ...] = ()
-    last_resource: _Part | None = None
+    parts: tuple[_EncodedBranch, ...] = ()
+    last_resource: _EncodedBranch | None = None
     attachment: bytes = b""
 
 
@@ -62,7 +62,7 @@ _VERSION = bytes([FORMAT_VERSION])
 _CHECKSUM_BYTES = 4
 _NO_CHECKSUM = bytes(_CHECKSUM_BYTES)
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Body)
+_decoder = msgspec.msgpack.Decoder(_EncodedRecord)
 
 
 def encode(
@@ -94,10 +94,10 @@ def encode(
     )
     data = (_VERSION + _encoder.encode(body))[:-_CHECKSUM_BYTES]
     data += checksum(data, transaction)
-    if len(data) > RECORD_BYTES_MAX:
+    if len(data) > MAX_RECORD_BYTES:
         raise ValueError(
             f"the record of transaction {transaction} has {len(data)} bytes, more than the "
-            f"{RECORD_BYTES_MAX} that a log takes: {len(decision.branches)} branches and an "
+            f"{MAX_RECORD_BYTES} that a log takes: {len(decision.branches)} branches and an "
             f"attachment of {len(attachment)} bytes; enlist fewer branches or attach less"
         )
     return data
@@ -108,7 +108,7 @@ def decode(data: bytes, *, log: LogId, transaction: TransactionId) -> tuple[Deci
 
     Raises `ValueError` if this release cannot read the data.
     """
-    body = _body(data, transaction)
+    body = _decode_body(data, transaction)
     parts = body.parts if body.last_resource is None else (*body.parts, body.last_resource)
     digits = body.ids.hex()
     branches = [
@@ -129,9 +129,9 @@ def decode(data: bytes, *, log: LogId, transaction: TransactionId) -> tuple[Deci
     return decision, body.attachment
 
 
-def verdict_of(data: bytes, *, transaction: TransactionId) -> Verdict:
+def decode_verdict(data: bytes, *, transaction: TransactionId) -> Verdict:
     """Decode only the verdict, which is cheaper than `decode` and raises the same errors."""
-    return _body(data, transaction).verdict
+    return _decode_body(data, transaction).verdict
 
 
 def checksum(data: bytes, transaction: TransactionId) -> bytes:
@@ -139,7 +139,7 @@ def checksum(data: bytes, transaction: TransactionId) -> bytes:
     return zlib.crc32(data, zlib.crc32(transaction.encode())).to_bytes(_CHECKSUM_BYTES, "big")
 
 
-def _body(data: bytes, transaction: TransactionId) -> _Body:
+def _decode_body(data: bytes, transaction: TransactionId) -> _EncodedRecord:
     if data[:1] != _VERSION:
         description = f"format {data[0]}" if data else "no bytes"
         raise ValueError(
@@ -148,7 +148,7 @@ def _body(data: bytes, transaction: TransactionId) -> _Body:
             f"reads format {FORMAT_VERSION}: it is damaged, or a newer version wrote it"
         )
     try:
-        if _is_changed(data, transaction):
+        if _has_bad_checksum(data, transaction):
             raise ValueError("checksum mismatch")
         body = _decoder.decode(memoryview(data)[1:])
         count = len(body.parts) + (body.last_resource is not None)
@@ -159,13 +159,13 @@ def _body(data: bytes, transaction: TransactionId) -> _Body:
     return body
 
 
-def _is_changed(data: bytes, transaction: TransactionId) -> bool:
+def _has_bad_checksum(data: bytes, transaction: TransactionId) -> bool:
     return data[-_CHECKSUM_BYTES:] != checksum(data[:-_CHECKSUM_BYTES], transaction)
 
 
 def pack_transaction(transaction: TransactionId) -> bytes:
     """Pack a transaction id into 16 order-preserving bytes. Raises `ValueError` if invalid."""
-    packed = _from_hexadecimal(transaction.replace("-", ""))
+    packed = _parse_hex(transaction.replace("-", ""))
     if len(packed) != TRANSACTION_BYTES:
         raise ValueError(f"{transaction!r} is not a transaction id: it needs 32 digits")
     return packed
@@ -184,7 +184,7 @@ def unpack_transaction(packed: bytes) -> TransactionId:
 def pack_branches(branches: Sequence[BranchId | MemberId]) -> bytes:
     """Pack ids into eight bytes each. Raises `ValueError` if one is not in canonical form."""
     digits = " ".join(branches)
-    packed = _from_hexadecimal(digits)
+    packed = _parse_hex(digits)
     if packed.hex(" ", BRANCH_BYTES) != digits:
         raise ValueError(f"{digits!r} are not ids of sixteen lower-case hexadecimal digits")
     return packed
@@ -197,7 +197,7 @@ def unpack_branch(packed: bytes) -> BranchId:
     return BranchId(packed.hex())
 
 
-def _from_hexadecimal(digits: str) -> bytes:
+def _parse_hex(digits: str) -> bytes:
     try:
         return bytes.fromhex(digits)
     except ValueError as error:

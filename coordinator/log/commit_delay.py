@@ -12,9 +12,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-TURNS_A_SIBLING = 10
-TURNS_MOST = 50
-SECONDS_MOST = 0.005
+ITERATIONS_PER_SIBLING = 10
+MAX_ITERATIONS = 50
+MAX_DELAY = 0.005
 """Seconds after which the write is sent, at the end of the current loop iteration."""
 
 
@@ -31,10 +31,10 @@ class CommitDelay:
     def wait(self, flush: Callable[[], object]) -> None:
         """Call `flush` after the delay, or immediately if the previous write had one caller."""
         loop = asyncio.get_running_loop()
-        iterations = min(TURNS_A_SIBLING * self.siblings, TURNS_MOST)
-        self._look(loop, iterations, loop.time() + SECONDS_MOST, flush)
+        iterations = min(ITERATIONS_PER_SIBLING * self.siblings, MAX_ITERATIONS)
+        self._poll(loop, iterations, loop.time() + MAX_DELAY, flush)
 
-    def _look(
+    def _poll(
         self,
         loop: asyncio.AbstractEventLoop,
         iterations: int,
@@ -42,6 +42,6 @@ class CommitDelay:
         flush: Callable[[], object],
     ) -> None:
         if iterations and loop.time() < deadline:
-            loop.call_soon(self._look, loop, iterations - 1, deadline, flush)
+            loop.call_soon(self._poll, loop, iterations - 1, deadline, flush)
         else:
             flush()

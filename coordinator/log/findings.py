@@ -17,30 +17,31 @@ from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.participant import Finding, Level
 
 
-def must(subject: str, message: str, fix: str) -> Finding:
+def must_change(subject: str, message: str, fix: str) -> Finding:
     """Build a finding for a problem that makes transactions unsafe or impossible."""
     return Finding(subject, Level.MUST_CHANGE, message, fix)
 
 
-def age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format a duration as hours, minutes and seconds."""
     return str(timedelta(seconds=round(seconds)))
 
 
-def of_clock(horizon: TransactionId) -> Iterator[Finding]:
+def check_clock(horizon: TransactionId) -> Iterator[Finding]:
     """Report a local clock that is behind the horizon, since new ids are derived from it."""
     ahead = id_time_ms(horizon) / 1000 - time.time()
     if ahead >= 0:
-        yield must(
+        yield must_change(
             "clock",
-            f"this machine's clock is {age(ahead)} behind the log's horizon: no transaction can "
+            f"this machine's clock is {format_age(ahead)} behind the log's horizon: no "
+            "transaction can "
             "start",
             "correct the clock and synchronize it with NTP; if it is right and another was "
             "ahead, run `syncpoint log restored --clock-was-ahead`",
         )
 
 
-def of_unfinished(
+def check_unfinished(
     count: int, oldest: TransactionId | None, incidents: Sequence[Incident], settings: Settings
 ) -> Iterator[Finding]:
     """Report decisions with incomplete branches, and incidents that need an operator."""
@@ -48,7 +49,7 @@ def of_unfinished(
     seconds = 0.0
     if oldest is not None:
         seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
-        message += f", the oldest is {age(seconds)} old"
+        message += f", the oldest is {format_age(seconds)} old"
     if seconds > settings.timeout_max:
         fix = "run `syncpoint recover`, which reports what each of them waits for"
         yield Finding("unfinished", Level.NOTE, message, fix)

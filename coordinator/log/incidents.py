@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from syncpoint.coordinator.log.base import Incident, Log
-from syncpoint.coordinator.model import EndingKind
+from syncpoint.coordinator.model import BranchOutcomeKind
 
 DECISION_LOG = "decision log"
 """The `participant` of an incident about the log itself."""
@@ -22,7 +22,7 @@ _RESTORE, _PROMOTION = "restore-", "promotion-"
 _TIMELINE = "timeline:"
 
 
-class Timeline(msgspec.Struct, frozen=True):
+class ServerTimeline(msgspec.Struct, frozen=True):
     """The last known timeline of a server, and its unacknowledged promotions."""
 
     number: int = 0
@@ -58,7 +58,7 @@ def restore_incident(cause: str, since_ms: int, noticed_ms: int) -> Incident:
         "may be missing, so prepared branches of that time are quarantined instead of rolled back. "
         "Compare the databases for transactions, idempotency keys and sagas of that time"
     )
-    kind = EndingKind.HEURISTIC_HAZARD
+    kind = BranchOutcomeKind.HEURISTIC_HAZARD
     return Incident(f"{_RESTORE}{noticed_ms}", DECISION_LOG, kind, evidence, noticed_ms)
 
 
@@ -78,18 +78,18 @@ def timeline_key(server: str) -> str:
     return _TIMELINE + server
 
 
-def decode_timeline(stored: str | None) -> Timeline:
+def decode_timeline(stored: str | None) -> ServerTimeline:
     """Decode a stored `ServerTimeline`; a missing or damaged one has number 0."""
     try:
-        return msgspec.json.decode(stored or "{}", type=Timeline)
+        return msgspec.json.decode(stored or "{}", type=ServerTimeline)
     except msgspec.MsgspecError:
-        return Timeline()
+        return ServerTimeline()
 
 
 def advance_timeline(stored: str | None, number: int, promotion: Incident | None) -> str:
     """Return the metadata value that replaces `stored` when timeline `number` is first seen."""
     promotions = decode_timeline(stored).promotions + ((promotion,) if promotion else ())
-    return msgspec.json.encode(Timeline(number, promotions)).decode()
+    return msgspec.json.encode(ServerTimeline(number, promotions)).decode()
 
 
 def pending_promotions(metadata: Mapping[str, str]) -> list[Incident]:
@@ -109,5 +109,5 @@ async def acknowledge_promotion(log: Log, promotion: Incident) -> None:
     stored = (await log.remembered()).get(key)
     while promotion in (timeline := decode_timeline(stored)).promotions:
         others = tuple(other for other in timeline.promotions if other != promotion)
-        updated = msgspec.json.encode(Timeline(timeline.number, others)).decode()
+        updated = msgspec.json.encode(ServerTimeline(timeline.number, others)).decode()
         stored = await log.exchange(key, updated, stored)

@@ -30,16 +30,16 @@ import msgspec
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.model import Claim, RunId, SagaStart, TransactionId, parse_transaction_id
 
-ENTRY_BYTES_MAX = 1024 * 1024
+MAX_ENTRY_BYTES = 1024 * 1024
 """Maximum size of an entry, or of the body of a start record."""
 
-STEPS = "saga"
+STEP_CLAIM_SPACE = "saga"
 """Key space of the claims from `step_claim`. They are purged with their run, not by age."""
 
 
 def step_claim(run: RunId, step: str, operation: str) -> Claim:
     """Return the claim that a step's action or compensation takes when it commits."""
-    return Claim(STEPS, f"{run}/{step}/{operation}")
+    return Claim(STEP_CLAIM_SPACE, f"{run}/{step}/{operation}")
 
 
 def check_start(start: SagaStart, first: bytes | None = None) -> None:
@@ -55,9 +55,9 @@ def check_start(start: SagaStart, first: bytes | None = None) -> None:
 
 def check_entry(entry: bytes) -> None:
     """Raise `ProtocolError` if an entry, or the body of a start record, is too long."""
-    if len(entry) > ENTRY_BYTES_MAX:
+    if len(entry) > MAX_ENTRY_BYTES:
         raise ProtocolError(
-            f"an entry of a journal has {len(entry)} bytes, and a log takes {ENTRY_BYTES_MAX}: "
+            f"an entry of a journal has {len(entry)} bytes, and a log takes {MAX_ENTRY_BYTES}: "
             "write it as several"
         )
 
@@ -80,7 +80,7 @@ class SagaRun(msgspec.Struct, frozen=True):
         return self.ended_ms is not None and not self.entries
 
 
-Keep = Callable[[SagaRun, bytes], bytes | None]
+TombstoneFactory = Callable[[SagaRun, bytes], bytes | None]
 """Callback that takes an ended run and its last entry, and returns the body of its tombstone.
 
 None releases the saga id. A stored body is empty if an older release purged the run.
@@ -147,7 +147,7 @@ class Journal(Protocol):
         """Return the oldest run, including runs that wait for a last resource's outcome."""
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: Keep | None = None
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> int:
         """Delete up to `limit` runs that ended before `ended_before_ms`, and return how many.
 

@@ -7,7 +7,7 @@ horizon. An id below the former horizon without the tag still counts as below th
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.base import Answer, BelowHorizon, Reading, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, ProposalResult, ReadResult, Recorded
 from syncpoint.coordinator.model import TransactionId, id_floor, id_time_ms
 
 METADATA_NAME = "\tformer horizon"
@@ -29,15 +29,17 @@ def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> boo
     return tag_id(transaction, former_horizon_ms) != transaction
 
 
-def answer_from(reading: Reading) -> Answer:
+def result_from_reading(reading: ReadResult) -> ProposalResult:
     """Return the result of a proposal for an id that predates the lowering."""
     if reading.record is None:
         return BelowHorizon(reading.horizon)
-    return Stands(reading.record, ours=False)
+    return Recorded(reading.record, created=False)
 
 
-def adjust_reading(reading: Reading, transaction: TransactionId, former_horizon_ms: int) -> Reading:
+def adjust_reading(
+    reading: ReadResult, transaction: TransactionId, former_horizon_ms: int
+) -> ReadResult:
     """Return the reading with the horizon that applies to this id."""
     if not predates_lowering(transaction, former_horizon_ms):
         return reading
-    return Reading(reading.record, max(reading.horizon, id_floor(former_horizon_ms)))
+    return ReadResult(reading.record, max(reading.horizon, id_floor(former_horizon_ms)))

@@ -13,56 +13,56 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log.base import (
-    LASTING_MS,
-    Answer,
-    Attempt,
+    PERMANENT_TIMEOUT_MS,
     BelowHorizon,
     ClaimHeld,
+    CompletionMark,
+    DecisionRecord,
     Incident,
+    KeyAttempt,
     KeyState,
-    LockGone,
+    LockNotHeld,
     LogIdentity,
-    Mark,
-    Page,
     Proposal,
-    Reading,
-    Record,
-    Resource,
-    Stands,
+    ProposalResult,
+    ReadResult,
+    Recorded,
+    RecordPage,
+    RegisteredResource,
     Word,
 )
-from syncpoint.coordinator.log.journal import STEPS, Keep, check_start
-from syncpoint.coordinator.log.rows import recorded
-from syncpoint.coordinator.log.saga_register import SagaRegister
+from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, TombstoneFactory, check_start
+from syncpoint.coordinator.log.rows import record_from_proposal
+from syncpoint.coordinator.log.saga_register import JournalState
 from syncpoint.coordinator.model import Claim, TransactionId, Verdict, Xid, id_floor
 
 
-class Held(NamedTuple):
+class HeldClaim(NamedTuple):
     """The holder of a claim and the attachment of its commit."""
 
     holder: TransactionId
     attachment: bytes
 
 
-class Register:
+class LogState:
     """The state of a log: records, keys, the horizon, incidents and operator decisions."""
 
     def __init__(self, identity: LogIdentity) -> None:
         self.identity = identity
         self.horizon = id_floor(identity.created_ms)
-        self._records: dict[TransactionId, Record] = {}
-        self._claims: dict[Claim, Held] = {}
-        self._attempts: dict[Claim, Attempt] = {}
-        self._resources: dict[str, Resource] = {}
+        self._records: dict[TransactionId, DecisionRecord] = {}
+        self._claims: dict[Claim, HeldClaim] = {}
+        self._attempts: dict[Claim, KeyAttempt] = {}
+        self._resources: dict[str, RegisteredResource] = {}
         self._incidents: dict[str, Incident] = {}
-        self._words: dict[str, Word] = {}
-        self.pasts: dict[str, str] = {}
-        self.sagas = SagaRegister()
+        self._operator_decisions: dict[str, Word] = {}
+        self.metadata: dict[str, str] = {}
+        self.sagas = JournalState()
 
-    def propose(self, proposal: Proposal) -> Answer:
+    def propose(self, proposal: Proposal) -> ProposalResult:
         existing = self._records.get(proposal.transaction)
         if existing is not None:
-            return Stands(existing, ours=False)
+            return Recorded(existing, created=False)
         if proposal.transaction < self.horizon:
             return BelowHorizon(self.horizon)
         commits = proposal.decision.verdict is not Verdict.ABORT
@@ -80,14 +80,14 @@ class Register:
         for lock in proposal.locks if commits else ():
             current_attempt = self._attempts.get(lock.claim)
             if current_attempt is None or current_attempt.transaction != lock.ticket:
-                return LockGone(lock.claim)
+                return LockNotHeld(lock.claim)
         for claim in claims:
-            self._claims[claim] = Held(proposal.transaction, proposal.attachment)
+            self._claims[claim] = HeldClaim(proposal.transaction, proposal.attachment)
         delegated = proposal.decision.verdict is Verdict.DELEGATED
         self.sagas.begin(starts, awaits=proposal.transaction if delegated else None)
-        record = recorded(proposal)
+        record = record_from_proposal(proposal)
         self._records[proposal.transaction] = record
-        return Stands(record, ours=True)
+        return Recorded(record, created=True)
 
     def record_answer(self, transaction: TransactionId, answer: Verdict) -> Verdict | None:
         record = self._records.get(transaction)
@@ -108,8 +108,8 @@ class Register:
             }
         return answer
 
-    def read(self, transaction: TransactionId) -> Reading:
-        return Reading(self._records.get(transaction), self.horizon)
+    def read(self, transaction: TransactionId) -> ReadResult:
+        return ReadResult(self._records.get(transaction), self.horizon)
 
     def read_key(self, claim: Claim) -> KeyState:
         attempt, held = self._attempts.get(claim), self._claims.get(claim)
@@ -121,7 +121,7 @@ class Register:
         return KeyState(held.holder, True, held.attachment, attempt)
 
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         current = self._attempts.get(claim)
         current_id = None if current is None else current.transaction
@@ -129,22 +129,22 @@ class Register:
             self._attempts[claim] = attempt
         return self.read_key(claim)
 
-    def attempts(self, space: str, after: str, limit: int) -> dict[str, Attempt]:
+    def attempts(self, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
         keys = sorted(c.key for c in self._attempts if c.space == space and c.key > after)
         return {key: self._attempts[Claim(space, key)] for key in keys[:limit]}
 
     def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
-    ) -> Page:
+    ) -> RecordPage:
         ids = sorted(
             transaction
             for transaction, record in self._records.items()
             if (after is None or transaction > after) and not (unfinished_only and record.finished)
         )
         records = tuple(self._records[transaction] for transaction in ids[:limit])
-        return Page(records, ids[limit - 1] if len(ids) > limit else None)
+        return RecordPage(records, ids[limit - 1] if len(ids) > limit else None)
 
-    def finish(self, marks: Sequence[Mark]) -> None:
+    def finish(self, marks: Sequence[CompletionMark]) -> None:
         for mark in marks:
             record = self._records.get(mark.transaction)
             if record is None or record.answer is Verdict.ABORT:
@@ -167,39 +167,41 @@ class Register:
         taken = {
             claim: held.holder
             for claim, held in self._claims.items()
-            if held.holder not in self._records and claim.space != STEPS
+            if held.holder not in self._records and claim.space != STEP_CLAIM_SPACE
         }
-        for claim in _oldest(taken, before, limit):
+        for claim in _oldest_claims(taken, before, limit):
             del self._claims[claim]
         attempts = {
             claim: attempt.transaction
             for claim, attempt in self._attempts.items()
-            if attempt.timeout_ms < LASTING_MS
+            if attempt.timeout_ms < PERMANENT_TIMEOUT_MS
         }
-        for claim in _oldest(attempts, before, limit):
+        for claim in _oldest_claims(attempts, before, limit):
             del self._attempts[claim]
         return len(purged)
 
-    def forget_sagas(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> int:
+    def forget_sagas(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> int:
         purged = self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep)
         self._claims = {
             claim: held
             for claim, held in self._claims.items()
-            if claim.space != STEPS or claim.key.partition("/")[0] not in purged
+            if claim.space != STEP_CLAIM_SPACE or claim.key.partition("/")[0] not in purged
         }
         return len(purged)
 
-    def register(self, name: str, identity: str, now_ms: int) -> Resource:
+    def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         known = self._resources.get(name)
         if known is not None and known.identity == identity:
             return known
-        if known is not None and self._is_named(name):
-            raise another_identity(name, known.identity, identity)
-        created = Resource(name, identity, clear=self.horizon, swept_ms=now_ms)
+        if known is not None and self._has_unfinished_branch(name):
+            raise identity_conflict_error(name, known.identity, identity)
+        created = RegisteredResource(name, identity, clear=self.horizon, swept_ms=now_ms)
         self._resources[name] = created
         return created
 
-    def _is_named(self, participant: str) -> bool:
+    def _has_unfinished_branch(self, participant: str) -> bool:
         return any(
             branch.participant == participant
             for record in self._records.values()
@@ -214,13 +216,13 @@ class Register:
         if swept_ms >= known.swept_ms:
             self._resources[name] = msgspec.structs.replace(known, clear=clear, swept_ms=swept_ms)
 
-    def resources(self) -> Sequence[Resource]:
+    def resources(self) -> Sequence[RegisteredResource]:
         return tuple(self._resources.values())
 
     def exchange(self, name: str, past: str, expected: str | None) -> str:
-        if self.pasts.get(name) == expected:
-            self.pasts[name] = past
-        return self.pasts.get(name, "")
+        if self.metadata.get(name) == expected:
+            self.metadata[name] = past
+        return self.metadata.get(name, "")
 
     def report(self, incident: Incident) -> None:
         self._incidents.setdefault(incident.gid, incident)
@@ -234,17 +236,21 @@ class Register:
             return False
         xid = Xid.parse(gid)
         if xid is not None:
-            self.finish([Mark(xid.transaction, xid.branch)])
+            self.finish([CompletionMark(xid.transaction, xid.branch)])
         return True
 
     def give_word(self, word: Word) -> Word:
-        return self._words.setdefault(word.subject, word)
+        return self._operator_decisions.setdefault(word.subject, word)
 
     def words(self) -> Sequence[Word]:
-        return tuple(sorted(self._words.values(), key=lambda decision: decision.given_ms))
+        return tuple(
+            sorted(self._operator_decisions.values(), key=lambda decision: decision.given_ms)
+        )
 
 
-def _oldest(taken: dict[Claim, TransactionId], before: TransactionId, limit: int) -> list[Claim]:
+def _oldest_claims(
+    taken: dict[Claim, TransactionId], before: TransactionId, limit: int
+) -> list[Claim]:
     """Return up to `limit` keys taken by transactions older than `before`, oldest first."""
     old = sorted(
         (transaction, claim) for claim, transaction in taken.items() if transaction < before
@@ -252,7 +258,7 @@ def _oldest(taken: dict[Claim, TransactionId], before: TransactionId, limit: int
     return [claim for _, claim in old[:limit]]
 
 
-def another_identity(name: str, known: str, actual: str) -> ConfigurationError:
+def identity_conflict_error(name: str, known: str, actual: str) -> ConfigurationError:
     """Build the error for a participant name that unfinished commits use for another resource."""
     return ConfigurationError(
         f"participant {name!r} is {actual} here, but unfinished commits in this log name it as "

@@ -10,7 +10,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log import codec
-from syncpoint.coordinator.log.base import Proposal, Record
+from syncpoint.coordinator.log.base import DecisionRecord, Proposal
 from syncpoint.coordinator.log.codec import pack_branches, pack_transaction, unpack_transaction
 from syncpoint.coordinator.log.journal import check_start
 from syncpoint.coordinator.model import (
@@ -27,12 +27,12 @@ AWAITED = "awaited"
 """Value of `answer` in a delegated record until the last resource's outcome is recorded."""
 
 
-class Insertion(msgspec.Struct, frozen=True):
+class EncodedProposal(msgspec.Struct, frozen=True):
     """A proposal encoded for storage: the record's row and the data written with it."""
 
     id: bytes
     decision: bytes
-    unmarked: bytes
+    pending_branches: bytes
     answer: str | None
     unfinished: bool
     claims: tuple[Claim, ...]
@@ -41,34 +41,34 @@ class Insertion(msgspec.Struct, frozen=True):
     locks: tuple[HeldLock, ...] = ()
 
     @property
-    def takes_keys(self) -> bool:
+    def involves_keys(self) -> bool:
         """True if the proposal also involves claims, saga ids or locks."""
         return bool(self.claims or self.sagas or self.locks)
 
     @property
     def row(self) -> tuple[bytes, bytes, bytes, str | None, bool]:
         """The values in the column order of the SQL table."""
-        return self.id, self.decision, self.unmarked, self.answer, self.unfinished
+        return self.id, self.decision, self.pending_branches, self.answer, self.unfinished
 
 
-def insertion(proposal: Proposal, log: LogId) -> Insertion:
+def encode_proposal(proposal: Proposal, log: LogId) -> EncodedProposal:
     """Encode a proposal. Raises `ValueError` if it cannot be stored."""
     decision = proposal.decision
     commits = decision.verdict is not Verdict.ABORT
     attachment = proposal.attachment if commits else b""
     data = codec.encode(decision, attachment, log=log, transaction=proposal.transaction)
     for claim in proposal.claims:
-        check_text(claim)
+        check_encodable(claim)
     for start in proposal.sagas:
         check_start(start)
     for lock in proposal.locks:
-        check_text(lock.claim)
+        check_encodable(lock.claim)
         pack_transaction(lock.ticket)
     # Sorted, so that the bytes can be computed from the set of branches without reading them.
     names = [branch.xid.branch for branch in decision.branches]
     pending = pack_branches(sorted(name for name in names if name != proposal.ended))
     delegated = decision.verdict is Verdict.DELEGATED
-    return Insertion(
+    return EncodedProposal(
         pack_transaction(proposal.transaction),
         data,
         pending,
@@ -81,20 +81,20 @@ def insertion(proposal: Proposal, log: LogId) -> Insertion:
     )
 
 
-def check_text(claim: Claim) -> None:
+def check_encodable(claim: Claim) -> None:
     """Raise `ValueError` for a claim that is not valid UTF-8, before it can fail a whole batch."""
     f"{claim.space}{claim.key}".encode()
 
 
-def recorded(proposal: Proposal) -> Record:
+def record_from_proposal(proposal: Proposal) -> DecisionRecord:
     """Return the record that a successful proposal creates."""
     commits = proposal.decision.verdict is not Verdict.ABORT
     attachment = proposal.attachment if commits else b""
     ended = frozenset() if proposal.ended is None else frozenset((proposal.ended,))
-    return Record(proposal.transaction, proposal.decision, attachment, ended=ended)
+    return DecisionRecord(proposal.transaction, proposal.decision, attachment, ended=ended)
 
 
-def key_of(name: TransactionId | RunId) -> bytes:
+def pack_id(name: TransactionId | RunId) -> bytes:
     """Return the stored form of a transaction or run id. Raises `ProtocolError` if invalid."""
     try:
         return pack_transaction(TransactionId(name))
@@ -105,21 +105,21 @@ def key_of(name: TransactionId | RunId) -> bytes:
 def check_claim(claim: Claim) -> None:
     """Raise `ProtocolError` if the claim cannot be stored."""
     try:
-        check_text(claim)
+        check_encodable(claim)
     except ValueError as error:
         raise ProtocolError(f"the log cannot store the key {claim.key!r}: {error}") from error
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True):
+class RecordRow(msgspec.Struct, frozen=True, array_like=True):
     """The stored form of a record."""
 
     id: bytes
     decision: bytes
-    unmarked: bytes
+    pending_branches: bytes
     answer: str | None
 
 
-def decoded(row: Row, log: LogId) -> Record:
+def decode_row(row: RecordRow, log: LogId) -> DecisionRecord:
     """Decode a row. Raises `ValueError` if it is unreadable or inconsistent."""
     transaction = unpack_transaction(row.id)
     decision, attachment = codec.decode(row.decision, log=log, transaction=transaction)
@@ -127,25 +127,28 @@ def decoded(row: Row, log: LogId) -> Record:
         raise ValueError(f"the record of transaction {transaction} has the answer {row.answer!r}")
     answer = None if row.answer is None or row.answer == AWAITED else Verdict(row.answer)
     size = codec.BRANCH_BYTES
-    pending = {row.unmarked[start : start + size] for start in range(0, len(row.unmarked), size)}
+    pending = {
+        row.pending_branches[start : start + size]
+        for start in range(0, len(row.pending_branches), size)
+    }
     listed = {pack_branches([branch.id]): branch.id for branch in decision.branches}
     if not pending <= listed.keys():
         raise ValueError(f"the record of transaction {transaction} has marks of other branches")
     ended = frozenset(branch_id for packed, branch_id in listed.items() if packed not in pending)
     if answer is Verdict.ABORT:
         ended = frozenset()
-    return Record(transaction, decision, attachment, answer, ended)
+    return DecisionRecord(transaction, decision, attachment, answer, ended)
 
 
-def is_finished(row: Row, log: LogId) -> bool:
+def is_finished(row: RecordRow, log: LogId) -> bool:
     """Return whether the row's content, rather than its flag, shows that it is finished.
 
     An undecodable row is not finished.
     """
     try:
-        verdict = codec.verdict_of(row.decision, transaction=unpack_transaction(row.id))
-        if verdict is not Verdict.DELEGATED and not row.unmarked and row.answer is None:
+        verdict = codec.decode_verdict(row.decision, transaction=unpack_transaction(row.id))
+        if verdict is not Verdict.DELEGATED and not row.pending_branches and row.answer is None:
             return True  # fast path for the common case
-        return decoded(row, log).finished
+        return decode_row(row, log).finished
     except ValueError:
         return False

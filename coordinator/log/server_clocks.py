@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.paxos.place import PaxosPlace
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.paxos.place import PaxosURL
+from syncpoint.coordinator.postgresql.place import PostgresURL
 
 TIMEOUT = 1.0
 TOLERANCE_MS = 10_000
@@ -20,11 +20,11 @@ async def read_server_clocks(location: object) -> list[int]:
     The list is empty for logs whose clock is not read: SQLite, memory, Consul and ZooKeeper.
     """
     requests: list[Awaitable[int]] = []
-    if isinstance(location, PostgreSQLPlace):
+    if isinstance(location, PostgresURL):
         requests = [_read_postgresql_clock(location)]
-    elif isinstance(location, PaxosPlace):
+    elif isinstance(location, PaxosURL):
         requests = [_read_postgresql_clock(database) for database in location.databases]
-    elif isinstance(location, EtcdPlace):
+    elif isinstance(location, EtcdURL):
         from syncpoint.coordinator.etcd.pages import read_clock
 
         requests = [read_clock(location, endpoint, TIMEOUT) for endpoint in location.endpoints]
@@ -32,12 +32,12 @@ async def read_server_clocks(location: object) -> list[int]:
     return [result for result in results if isinstance(result, int)]
 
 
-async def _read_postgresql_clock(location: PostgreSQLPlace) -> int:
-    from syncpoint.coordinator.postgresql.session import Session
+async def _read_postgresql_clock(location: PostgresURL) -> int:
+    from syncpoint.coordinator.postgresql.session import StoreSession
 
-    session = await Session.open(location, TIMEOUT)
+    session = await StoreSession.open(location, TIMEOUT)
     try:
         query = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-        return int((await session.ask(query, TIMEOUT))[-1][0][0])
+        return int((await session.query(query, TIMEOUT))[-1][0][0])
     finally:
         session.close()

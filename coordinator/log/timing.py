@@ -6,22 +6,22 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, TypeVar
 
-LOG_WORK = ("decide", "read", "keep")
+LOG_OPERATION_KINDS = ("decide", "read", "keep")
 """Kinds of timed requests: writes that transactions wait for, reads, and maintenance.
 
 Operator decisions are not timed.
 """
 
-Watch = Callable[[str, Awaitable[Any]], Awaitable[Any]]
+LatencyObserver = Callable[[str, Awaitable[Any]], Awaitable[Any]]
 """Callback that takes a kind from `LOG_OPERATION_KINDS` and an awaitable, and times it."""
 
-_Ask = TypeVar("_Ask", bound=Callable[..., Awaitable[Any]])
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
 
 
-def timed(work: str) -> Callable[[_Ask], _Ask]:
+def timed(work: str) -> Callable[[_Method], _Method]:
     """Decorate a log method so that the log's `watch`, if set, times each call."""
 
-    def decorate(method: _Ask) -> _Ask:
+    def decorate(method: _Method) -> _Method:
         @wraps(method)
         def wrapper(self: Any, *arguments: Any, **options: Any) -> Awaitable[Any]:
             result = method(self, *arguments, **options)

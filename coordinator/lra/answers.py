@@ -4,39 +4,39 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.lra.model import Way
-from syncpoint.participants.lra.wire import ParticipantStatus, read_status
+from syncpoint.coordinator.lra.model import LRAOutcome
+from syncpoint.participants.lra.wire import ParticipantStatus, parse_participant_status
 
-ENDED = {
-    Way.CLOSE: ParticipantStatus.COMPLETED,
-    Way.CANCEL: ParticipantStatus.COMPENSATED,
+SUCCESS_STATUS = {
+    LRAOutcome.CLOSE: ParticipantStatus.COMPLETED,
+    LRAOutcome.CANCEL: ParticipantStatus.COMPENSATED,
 }
-ENDING = {
-    Way.CLOSE: ParticipantStatus.COMPLETING,
-    Way.CANCEL: ParticipantStatus.COMPENSATING,
+IN_PROGRESS_STATUS = {
+    LRAOutcome.CLOSE: ParticipantStatus.COMPLETING,
+    LRAOutcome.CANCEL: ParticipantStatus.COMPENSATING,
 }
-FAILED = {
-    Way.CLOSE: ParticipantStatus.FAILED_TO_COMPLETE,
-    Way.CANCEL: ParticipantStatus.FAILED_TO_COMPENSATE,
+FAILURE_STATUS = {
+    LRAOutcome.CLOSE: ParticipantStatus.FAILED_TO_COMPLETE,
+    LRAOutcome.CANCEL: ParticipantStatus.FAILED_TO_COMPENSATE,
 }
-_ALL_FAILED = tuple(FAILED.values())
+_ALL_FAILED = tuple(FAILURE_STATUS.values())
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ParticipantResponse(msgspec.Struct, frozen=True):
     """A participant's HTTP response. `status` is 0 if there was none, and `error` says why."""
 
     status: int
     body: str = ""
     location: str = ""
-    why: str = ""
+    error: str = ""
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """A description of the response for logs and operators."""
-        return self.why or f"answered {self.status}"
+        return self.error or f"answered {self.status}"
 
 
-class Known(msgspec.Struct, frozen=True):
+class CallbackResult(msgspec.Struct, frozen=True):
     """A participant's status, as inferred from a response.
 
     `needs_callback` means that the callback must be sent, possibly again. `is_conclusive` is False
@@ -44,48 +44,50 @@ class Known(msgspec.Struct, frozen=True):
     """
 
     status: ParticipantStatus
-    calls: bool = False
-    is_clear: bool = True
+    needs_callback: bool = False
+    is_conclusive: bool = True
 
 
-def read_callback(outcome: Way, response: Answer) -> Known:
+def classify_callback(outcome: LRAOutcome, response: ParticipantResponse) -> CallbackResult:
     """Interpret the response to `complete` or `compensate`.
 
     A failure is permanent if a 409 names any status, or a 2xx names a failed one, as Narayana's
     participant library does when a callback throws. Any other error may be transient.
     """
-    reported = read_status(response.body)
+    reported = parse_participant_status(response.body)
     if 200 <= response.status < 300:
         if reported in _ALL_FAILED:
-            return Known(FAILED[outcome])
-        if response.status == 202 or reported in ENDING.values():
-            return Known(ENDING[outcome], is_clear=not response.why)
-        return Known(ENDED[outcome])
+            return CallbackResult(FAILURE_STATUS[outcome])
+        if response.status == 202 or reported in IN_PROGRESS_STATUS.values():
+            return CallbackResult(IN_PROGRESS_STATUS[outcome], is_conclusive=not response.error)
+        return CallbackResult(SUCCESS_STATUS[outcome])
     if response.status == 410:
-        return Known(ENDED[outcome])
+        return CallbackResult(SUCCESS_STATUS[outcome])
     if response.status == 409 and reported is not None:
-        return Known(FAILED[outcome])
-    return Known(ENDING[outcome], is_clear=False)
+        return CallbackResult(FAILURE_STATUS[outcome])
+    return CallbackResult(IN_PROGRESS_STATUS[outcome], is_conclusive=False)
 
 
-def read_state(outcome: Way, response: Answer) -> Known:
+def classify_status(outcome: LRAOutcome, response: ParticipantResponse) -> CallbackResult:
     """Interpret the response to a status request."""
     if response.status == 410:
-        return Known(ENDED[outcome])
-    if response.status in (202, 409) and read_status(response.body) in _ALL_FAILED:
-        return Known(FAILED[outcome])
+        return CallbackResult(SUCCESS_STATUS[outcome])
+    if response.status in (202, 409) and parse_participant_status(response.body) in _ALL_FAILED:
+        return CallbackResult(FAILURE_STATUS[outcome])
     if response.status == 202:
-        return Known(ENDING[outcome])
+        return CallbackResult(IN_PROGRESS_STATUS[outcome])
     if response.status != 200:
         # If the participant does not support status requests, repeat the callback instead.
         needs_callback = 400 <= response.status < 500
-        return Known(ENDING[outcome], calls=needs_callback, is_clear=False)
-    reported = read_status(response.body)
-    if reported is ENDED[outcome]:
-        return Known(ENDED[outcome])
+        return CallbackResult(
+            IN_PROGRESS_STATUS[outcome], needs_callback=needs_callback, is_conclusive=False
+        )
+    reported = parse_participant_status(response.body)
+    if reported is SUCCESS_STATUS[outcome]:
+        return CallbackResult(SUCCESS_STATUS[outcome])
     if reported in _ALL_FAILED or (
-        reported is ParticipantStatus.COMPENSATED and outcome is Way.CLOSE
+        reported is ParticipantStatus.COMPENSATED and outcome is LRAOutcome.CLOSE
     ):
-        return Known(FAILED[outcome])
-    is_in_progress = reported in ENDING.values()
-    return Known(ENDING[outcome], calls=not is_in_progress)
+        return CallbackResult(FAILURE_STATUS[outcome])
+    is_in_progress = reported in IN_PROGRESS_STATUS.values()
+    return CallbackResult(IN_PROGRESS_STATUS[outcome], needs_callback=not is_in_progress)

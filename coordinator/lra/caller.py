@@ -8,25 +8,25 @@ from collections import defaultdict
 
 import httpx
 
-from syncpoint.coordinator.lra.addresses import LINK_BYTES_MAX, Allowed
-from syncpoint.coordinator.lra.answers import Answer
-from syncpoint.coordinator.lra.model import LongRunningAction, Task
+from syncpoint.coordinator.lra.addresses import MAX_LINK_BYTES, CallbackAllowlist
+from syncpoint.coordinator.lra.answers import ParticipantResponse
+from syncpoint.coordinator.lra.model import CallbackType, LongRunningAction
 from syncpoint.participants.lra import wire
 
-CONNECT_SECONDS_MAX = 5.0
-ANSWER_SECONDS_MAX = 30.0
-KEEP_SECONDS = 1.0
-CALLS_MAX = 20
+CONNECT_TIMEOUT = 5.0
+RESPONSE_TIMEOUT = 30.0
+KEEPALIVE_SECONDS = 1.0
+MAX_CALLS_PER_HOST = 20
 """The limit is per host, so that one hung service does not block the others."""
-BODY_BYTES_MAX = 4096
+MAX_BODY_BYTES = 4096
 """A response is a single status word; anything beyond this size is not read."""
 
 STATUS = "status"
 _METHODS = {
-    Task.COMPLETE: "PUT",
-    Task.COMPENSATE: "PUT",
-    Task.AFTER: "PUT",
-    Task.FORGET: "DELETE",
+    CallbackType.COMPLETE: "PUT",
+    CallbackType.COMPENSATE: "PUT",
+    CallbackType.AFTER: "PUT",
+    CallbackType.FORGET: "DELETE",
     STATUS: "GET",
 }
 
@@ -37,31 +37,33 @@ def recovery_url(lra: LongRunningAction, number: int) -> str:
     return f"{base}/recovery/{run}/{number}"
 
 
-class Caller:
+class CallbackClient:
     """HTTP client for callbacks to allowed URLs. It does not follow redirects."""
 
-    def __init__(self, allowlist: Allowed, tls: ssl.SSLContext) -> None:
-        self._allowed = allowlist
+    def __init__(self, allowlist: CallbackAllowlist, tls: ssl.SSLContext) -> None:
+        self._allowlist = allowlist
         self._client = httpx.AsyncClient(
-            timeout=httpx.Timeout(ANSWER_SECONDS_MAX, connect=CONNECT_SECONDS_MAX),
-            limits=httpx.Limits(max_connections=None, keepalive_expiry=KEEP_SECONDS),
+            timeout=httpx.Timeout(RESPONSE_TIMEOUT, connect=CONNECT_TIMEOUT),
+            limits=httpx.Limits(max_connections=None, keepalive_expiry=KEEPALIVE_SECONDS),
             trust_env=False,
             verify=tls,
         )
-        self._rooms: defaultdict[bytes, asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(CALLS_MAX)
+        self._host_limits: defaultdict[bytes, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(MAX_CALLS_PER_HOST)
         )
 
     async def close(self) -> None:
         await self._client.aclose()
 
-    async def ask(self, lra: LongRunningAction, number: int, callback: str) -> Answer:
+    async def call(self, lra: LongRunningAction, number: int, callback: str) -> ParticipantResponse:
         """Send a callback or a status request. Failures are returned as responses, not raised."""
         participant = lra.participants[number]
         url = getattr(participant.links, callback)
-        if reason := self._allowed.why_not(url):
-            return Answer(403, why=reason)  # as a 4xx, a forbidden status link repeats the callback
-        id_header = wire.ENDED if callback == Task.AFTER else wire.CONTEXT
+        if reason := self._allowlist.rejection_reason(url):
+            return ParticipantResponse(
+                403, error=reason
+            )  # as a 4xx, a forbidden status link repeats the callback
+        id_header = wire.ENDED if callback == CallbackType.AFTER else wire.CONTEXT
         headers = (
             (id_header, lra.id),
             (wire.RECOVERY, recovery_url(lra, number)),
@@ -74,32 +76,38 @@ class Caller:
                 _METHODS[callback],
                 url,
                 headers=[(key.encode(), text.encode("latin-1")) for key, text in headers if text],
-                content=str(lra.status).encode() if callback == Task.AFTER else None,
+                content=str(lra.status).encode() if callback == CallbackType.AFTER else None,
                 extensions={"timeout": self._client.timeout.as_dict()},
             )
-            async with self._rooms[request.url.netloc], asyncio.timeout(ANSWER_SECONDS_MAX):
+            async with self._host_limits[request.url.netloc], asyncio.timeout(RESPONSE_TIMEOUT):
                 return await self._send(request)
         except TimeoutError:
-            return Answer(0, why=f"no complete response within {ANSWER_SECONDS_MAX:g} s")
+            return ParticipantResponse(
+                0, error=f"no complete response within {RESPONSE_TIMEOUT:g} s"
+            )
         except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
-            return Answer(0, why=f"no response: {type(error).__name__} {error}".strip())
+            return ParticipantResponse(
+                0, error=f"no response: {type(error).__name__} {error}".strip()
+            )
 
-    async def _send(self, request: httpx.Request) -> Answer:
+    async def _send(self, request: httpx.Request) -> ParticipantResponse:
         response = await self._client.send(request, stream=True)
         try:
             body = b""
             async for part in response.aiter_raw():
                 body += part
-                if len(body) > BODY_BYTES_MAX:
+                if len(body) > MAX_BODY_BYTES:
                     break
         finally:
             await response.aclose()
-        text = body[:BODY_BYTES_MAX].decode("utf-8", "replace")
+        text = body[:MAX_BODY_BYTES].decode("utf-8", "replace")
         location = response.headers.get("location", "")
         if response.status_code != 202 or not location:
-            return Answer(response.status_code, text)
+            return ParticipantResponse(response.status_code, text)
         location = wire.encode_query(str(request.url.join(location)))
-        is_long = len(location) > LINK_BYTES_MAX
-        if reason := "it is too long" if is_long else self._allowed.why_not(location):
-            return Answer(202, text, why=f"answered 202 with a Location that is ignored: {reason}")
-        return Answer(202, text, location)
+        is_long = len(location) > MAX_LINK_BYTES
+        if reason := "it is too long" if is_long else self._allowlist.rejection_reason(location):
+            return ParticipantResponse(
+                202, text, error=f"answered 202 with a Location that is ignored: {reason}"
+            )
+        return ParticipantResponse(202, text, location)

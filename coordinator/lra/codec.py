@@ -13,32 +13,32 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from syncpoint.coordinator.lra.model import (
-    Acknowledged,
-    Event,
+    FailureAcknowledged,
     LongRunningAction,
-    Told,
-    Way,
+    LRAEvent,
+    LRAOutcome,
+    OutcomeRequested,
 )
 from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.participants.lra.wire import ActionStatus
 from syncpoint.saga import codec
 from syncpoint.saga.model import (
     CancelRequested,
-    Cause,
-    Compensating,
-    Done,
-    Ended,
+    CompensationCause,
     JournalEvent,
-    Kind,
-    Parked,
-    Result,
-    Resumed,
-    Started,
-    State,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    StepEnded,
     StepId,
+    StepPolicy,
+    StepResult,
+    StepStarted,
 )
 
-KIND = "LRA"
+LRA_MARKER = "LRA"
 """Stored in the start record in place of a saga's argument digest."""
 
 _CLOSE = StepId("close")
@@ -47,89 +47,89 @@ _URL = re.compile(
 )
 
 
-class Entry(msgspec.Struct, array_like=True, frozen=True):
+class LRAEntry(msgspec.Struct, array_like=True, frozen=True):
     """One journal entry. `actions` are the LRA events, and `events` their saga equivalents."""
 
     token: bytes
     clock_ms: int
     events: tuple[JournalEvent, ...] = ()
-    actions: tuple[Event, ...] = ()
+    actions: tuple[LRAEvent, ...] = ()
 
 
-_entries = msgspec.msgpack.Decoder(Entry)
+_decoder = msgspec.msgpack.Decoder(LRAEntry)
 
 
-def start_of(run: RunId, client: str) -> SagaStart:
+def build_start_record(run: RunId, client: str) -> SagaStart:
     """Build an LRA's start record. Its saga id is its run id."""
-    body = codec.encode_start(codec.Body(b"", KIND), run=run)
-    return SagaStart(run, run, f"{KIND} {client:.200}".strip(), body)
+    body = codec.encode_start(codec.SagaStartRecord(b"", LRA_MARKER), run=run)
+    return SagaStart(run, run, f"{LRA_MARKER} {client:.200}".strip(), body)
 
 
-def named_in(text: str) -> str:
+def extract_lra_id(text: str) -> str:
     """Return the run id in an LRA's URL, or any other text unchanged."""
     match = _URL.search(text)
     return text if match is None else match[1].lower()
 
 
-def is_action(start: SagaStart) -> bool:
+def is_lra(start: SagaStart) -> bool:
     """Return whether a start record belongs to an LRA rather than a saga."""
-    if start.saga != start.run or not start.definition.startswith(KIND):
+    if start.saga != start.run or not start.definition.startswith(LRA_MARKER):
         return False
     try:
-        return codec.decode_start(start.body, run=start.run).digest == KIND
+        return codec.decode_start(start.body, run=start.run).digest == LRA_MARKER
     except ValueError:
         return False
 
 
-def encode(entry: Entry, run: RunId, number: int) -> bytes:
+def encode(entry: LRAEntry, run: RunId, number: int) -> bytes:
     """Encode entry `number`; raise `ValueError` if it is too large."""
-    return codec.frame(entry, _place(run, number))
+    return codec.frame(entry, _entry_label(run, number))
 
 
-def decode(data: bytes, run: RunId, number: int) -> Entry:
+def decode(data: bytes, run: RunId, number: int) -> LRAEntry:
     """Decode an entry, translating operator actions on the equivalent saga into LRA events.
 
     Raises:
         ValueError: This version cannot read the entry.
     """
-    entry = codec.unframe(data, _entries, _place(run, number))
-    operator_events = () if entry.actions else tuple(_asked(entry.events))
+    entry = codec.unframe(data, _decoder, _entry_label(run, number))
+    operator_events = () if entry.actions else tuple(_operator_events(entry.events))
     return msgspec.structs.replace(entry, actions=entry.actions or operator_events)
 
 
-def _place(run: RunId, number: int) -> str:
+def _entry_label(run: RunId, number: int) -> str:
     return f"entry {number} of saga run {run}"
 
 
-def _asked(events: Sequence[JournalEvent]) -> Iterator[Event]:
+def _operator_events(events: Sequence[JournalEvent]) -> Iterator[LRAEvent]:
     for event in events:
         match event:
             case CancelRequested(by, reason):
-                yield Told(Way.CANCEL, cause=f"{by}: {reason}")
-            case Resumed(by):
-                yield Acknowledged(by)
+                yield OutcomeRequested(LRAOutcome.CANCEL, cause=f"{by}: {reason}")
+            case SagaResumed(by):
+                yield FailureAcknowledged(by)
 
 
-def as_saga(
+def to_saga_events(
     lra: LongRunningAction, written: Collection[type[JournalEvent]], clock_ms: int
 ) -> tuple[JournalEvent, ...]:
     """Return the saga events that mirror the LRA's state, except for types already `written`."""
     events: list[JournalEvent] = []
-    if lra.way is Way.CANCEL and Compensating not in written:
-        events.append(Compensating(Cause("Cancelled", lra.cause)))
-    is_closing = lra.way is Way.CLOSE and lra.is_settled
-    if is_closing and Started not in written:
-        events.append(Started(_CLOSE, _CLOSE, b"null", Kind(pivot=True)))
-    if lra.is_over:
+    if lra.way is LRAOutcome.CANCEL and SagaCompensating not in written:
+        events.append(SagaCompensating(CompensationCause("Cancelled", lra.cause)))
+    is_closing = lra.way is LRAOutcome.CLOSE and lra.is_settled
+    if is_closing and StepStarted not in written:
+        events.append(StepStarted(_CLOSE, _CLOSE, b"null", StepPolicy(pivot=True)))
+    if lra.is_finished:
         if is_closing:
-            events.append(Ended(_CLOSE, Result(b"null"), clock_ms))
-        events.append(Done(_DONE[lra.status], b"null"))
-    elif lra.has_failed and not lra.has_tasks and Parked not in written:
-        events.append(Parked(f"it is {lra.status}: {_failures(lra)}"))
+            events.append(StepEnded(_CLOSE, StepResult(b"null"), clock_ms))
+        events.append(SagaFinished(_SAGA_STATES[lra.status], b"null"))
+    elif lra.has_failed and not lra.has_pending_callbacks and SagaParked not in written:
+        events.append(SagaParked(f"it is {lra.status}: {_describe_failures(lra)}"))
     return tuple(events)
 
 
-def _failures(lra: LongRunningAction) -> str:
+def _describe_failures(lra: LongRunningAction) -> str:
     failed = [participant.name for participant in lra.participants if participant.has_failed]
     return (
         f"{', '.join(failed)} could not do it, and will not be asked again. Mend by hand what it "
@@ -137,9 +137,9 @@ def _failures(lra: LongRunningAction) -> str:
     )
 
 
-_DONE = {
-    ActionStatus.CLOSED: State.COMPLETED,
-    ActionStatus.CANCELLED: State.COMPENSATED,
-    ActionStatus.FAILED_TO_CLOSE: State.FAILED_TO_COMPENSATE,
-    ActionStatus.FAILED_TO_CANCEL: State.FAILED_TO_COMPENSATE,
+_SAGA_STATES = {
+    ActionStatus.CLOSED: SagaState.COMPLETED,
+    ActionStatus.CANCELLED: SagaState.COMPENSATED,
+    ActionStatus.FAILED_TO_CLOSE: SagaState.FAILED_TO_COMPENSATE,
+    ActionStatus.FAILED_TO_CANCEL: SagaState.FAILED_TO_COMPENSATE,
 }

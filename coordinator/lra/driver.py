@@ -10,82 +10,97 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.lra.answers import ENDED, Answer, Known, read_callback, read_state
-from syncpoint.coordinator.lra.caller import STATUS, Caller
-from syncpoint.coordinator.lra.journal import Actions, Standing
+from syncpoint.coordinator.lra.answers import (
+    SUCCESS_STATUS,
+    CallbackResult,
+    ParticipantResponse,
+    classify_callback,
+    classify_status,
+)
+from syncpoint.coordinator.lra.caller import STATUS, CallbackClient
+from syncpoint.coordinator.lra.journal import LRAJournalState, LRAStore
 from syncpoint.coordinator.lra.model import (
-    Answered,
-    Event,
-    Forgotten,
+    AfterDelivered,
+    CallbackType,
+    ForgetDelivered,
     LongRunningAction,
-    Notified,
-    Task,
-    Way,
+    LRAEvent,
+    LRAOutcome,
+    ParticipantResponded,
 )
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at, retry_level
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+    retry_level,
+)
 from syncpoint.participants.lra.wire import ParticipantStatus
 
 logger = logging.getLogger("syncpoint.lra")
 
-PAUSE_FIRST = 0.5
-PAUSE_MOST = 30.0
-STATUS_ERRORS_MAX = 2
+INITIAL_BACKOFF = 0.5
+MAX_BACKOFF = 30.0
+MAX_STATUS_ERRORS = 2
 """After this many 5xx responses from a status link, the callback is sent again. Some participants
 fail the status request until they have been called, and a dead daemon may never have called."""
 
 
-class Elsewhere(Exception):
+class LRAOwnershipLost(Exception):
     """Another member has taken over the LRA, or it has been purged."""
 
 
-class Home(Protocol):
+class LRADriverHost(Protocol):
     """The services that a driver needs from its manager."""
 
     member: MemberId
-    actions: Actions
-    caller: Caller
+    actions: LRAStore
+    caller: CallbackClient
 
-    async def end_nested(self, parent: LongRunningAction, nested: str, outcome: Way) -> Known:
+    async def end_nested(
+        self, parent: LongRunningAction, nested: str, outcome: LRAOutcome
+    ) -> CallbackResult:
         """Propagate a parent's outcome to a nested LRA and return its status as a participant."""
 
-    def left(self, driver: Driver) -> None:
+    def on_driver_done(self, driver: LRADriver) -> None:
         """Handle a driver that has stopped."""
 
 
-class Driver:
+class LRADriver:
     """Calls an LRA's participants one at a time in reverse join order, retrying with backoff.
 
     `maybe_called` means that a previous owner may have called them. Those with a status link are
     then asked for their status first.
     """
 
-    def __init__(self, host: Home, state: Standing, *, unsure: bool) -> None:
-        self.known = state
+    def __init__(self, host: LRADriverHost, state: LRAJournalState, *, maybe_called: bool) -> None:
+        self.state = state
         self.is_done = False
-        self._home = host
-        self._unsure = set(range(len(state.lra.participants))) if unsure else set()
+        self._host = host
+        self._maybe_called = set(range(len(state.lra.participants))) if maybe_called else set()
         self._failures = Counter[int]()
         self._status_errors = Counter[int]()
-        self._begun = 0
-        self._passes = 0
-        self._hurry = asyncio.Event()
-        self._passed = asyncio.Condition()
+        self._passes_started = 0
+        self._passes_finished = 0
+        self._wakeup = asyncio.Event()
+        self._pass_finished = asyncio.Condition()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def passed(self, seconds: float) -> None:
+    async def wait_for_pass(self, seconds: float) -> None:
         """Start a new pass over the participants and wait up to `seconds` for it to finish."""
-        awaited = self._begun + 1
-        self._hurry.set()
+        awaited = self._passes_started + 1
+        self._wakeup.set()
         try:
-            async with asyncio.timeout(seconds), self._passed:
-                await self._passed.wait_for(lambda: self._passes >= awaited or self.is_done)
+            async with asyncio.timeout(seconds), self._pass_finished:
+                await self._pass_finished.wait_for(
+                    lambda: self._passes_finished >= awaited or self.is_done
+                )
         except TimeoutError:
             pass
 
-    def hurry(self) -> None:
+    def wake(self) -> None:
         """Skip the backoff and re-read the journal, which another writer has changed."""
-        self._hurry.set()
+        self._wakeup.set()
 
     def stop(self) -> asyncio.Task[None]:
         """Cancel the driver and return its task. Another member takes over the LRA."""
@@ -93,138 +108,159 @@ class Driver:
         return self._task
 
     async def _run(self) -> None:
-        run, backoff, failures = self.known.run, PAUSE_FIRST, 0
+        run, backoff, failures = self.state.run, INITIAL_BACKOFF, 0
         try:
             while True:
-                self._hurry.clear()
-                self._begun += 1
-                before = self.known.entries
+                self._wakeup.clear()
+                self._passes_started += 1
+                before = self.state.entries
                 try:
-                    await self._pass()
+                    await self._run_pass()
                 except LogUnavailable as error:
                     failures += 1
                     level, message = retry_level(failures), "action %s is waiting for the log: %s"
                     log_event(logger, level, "waits", message, run, error, run=run)
-                if not self.known.lra.has_tasks:
+                if not self.state.lra.has_pending_callbacks:
                     break
-                await self._tell_passed()
+                await self._notify_pass_finished()
                 backoff = (
-                    PAUSE_FIRST if self.known.entries > before else min(backoff * 2, PAUSE_MOST)
+                    INITIAL_BACKOFF
+                    if self.state.entries > before
+                    else min(backoff * 2, MAX_BACKOFF)
                 )
                 await self._wait(random.uniform(backoff / 2, backoff))
-        except Elsewhere:
+        except LRAOwnershipLost:
             pass
         except Exception as error:
             message = "a bug stops action %s in this process: %s at %s"
-            fields = {"run": run, "error": kind_of(error), "place": raised_at(error)}
+            fields = {
+                "run": run,
+                "error": describe_error_type(error),
+                "place": format_traceback_locations(error),
+            }
             log_event(logger, logging.CRITICAL, "broken", message, *fields.values(), **fields)
         finally:
             self.is_done = True
-            self._home.left(self)
-            await asyncio.shield(self._tell_passed())
+            self._host.on_driver_done(self)
+            await asyncio.shield(self._notify_pass_finished())
 
-    async def _tell_passed(self) -> None:
-        self._passes = self._begun
-        async with self._passed:
-            self._passed.notify_all()
+    async def _notify_pass_finished(self) -> None:
+        self._passes_finished = self._passes_started
+        async with self._pass_finished:
+            self._pass_finished.notify_all()
 
     async def _wait(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
-                await self._hurry.wait()
+                await self._wakeup.wait()
         except TimeoutError:
             pass
 
-    async def _pass(self) -> None:
+    async def _run_pass(self) -> None:
         """Send all due callbacks, until every participant is either done or blocked."""
-        if self._begun > 1:
-            self.known = await self._home.actions.read(self.known) or self.known
+        if self._passes_started > 1:
+            self.state = await self._host.actions.read(self.state) or self.state
         blocked: set[int] = set()
         made_progress = True
         while made_progress:
             made_progress = False
-            for number in reversed(range(len(self.known.lra.participants))):
-                callback = self.known.lra.task_of(number)
+            for number in reversed(range(len(self.state.lra.participants))):
+                callback = self.state.lra.next_callback(number)
                 if callback is None or number in blocked:
                     continue
-                if await self._do(number, callback):
+                if await self._run_callback(number, callback):
                     made_progress = True
                 else:
                     blocked.add(number)
 
-    async def _do(self, number: int, callback: Task) -> bool:
+    async def _run_callback(self, number: int, callback: CallbackType) -> bool:
         """Send one callback, record the result, and return whether the participant is done."""
-        lra = self.known.lra
+        lra = self.state.lra
         if lra.participants[number].nested:
-            return await self._do_nested(number, callback)
-        if callback in (Task.COMPLETE, Task.COMPENSATE):
-            return await self._end(number, callback)
-        response = await self._home.caller.ask(lra, number, callback)
+            return await self._run_nested(number, callback)
+        if callback in (CallbackType.COMPLETE, CallbackType.COMPENSATE):
+            return await self._complete_or_compensate(number, callback)
+        response = await self._host.caller.call(lra, number, callback)
         is_done = 200 <= response.status < 300 or response.status == 410
         if is_done:
-            event = Forgotten(number) if callback is Task.FORGET else Notified(number)
-            await self._note(number, callback, event)
+            event = (
+                ForgetDelivered(number)
+                if callback is CallbackType.FORGET
+                else AfterDelivered(number)
+            )
+            await self._record_event(number, callback, event)
         else:
-            await self._note_why(number, callback, f"{callback}: {response.told}")
+            await self._record_error(number, callback, f"{callback}: {response.description}")
         return is_done
 
-    async def _do_nested(self, number: int, callback: Task) -> bool:
-        lra = self.known.lra
+    async def _run_nested(self, number: int, callback: CallbackType) -> bool:
+        lra = self.state.lra
         assert lra.way is not None
-        result = await self._home.end_nested(lra, lra.participants[number].nested, lra.way)
-        if callback is Task.FORGET and result.is_clear:
-            await self._note(number, callback, Forgotten(number))
+        result = await self._host.end_nested(lra, lra.participants[number].nested, lra.way)
+        if callback is CallbackType.FORGET and result.is_conclusive:
+            await self._record_event(number, callback, ForgetDelivered(number))
             return True
-        return await self._know(number, callback, result, "")
+        return await self._record_status(number, callback, result, "")
 
-    async def _end(self, number: int, callback: Task) -> bool:
-        lra = self.known.lra
+    async def _complete_or_compensate(self, number: int, callback: CallbackType) -> bool:
+        lra = self.state.lra
         participant, outcome = lra.participants[number], lra.way
         assert outcome is not None
-        was_called = number in self._unsure or participant.status not in (
+        was_called = number in self._maybe_called or participant.status not in (
             ParticipantStatus.ACTIVE,
             ParticipantStatus.COMPLETED,  # compensation is now due, and was not yet requested
         )
         if was_called and participant.links.status:
-            response = await self._home.caller.ask(lra, number, STATUS)
-            result = read_state(outcome, response)
+            response = await self._host.caller.call(lra, number, STATUS)
+            result = classify_status(outcome, response)
             errors = self._status_errors[number] + 1 if response.status >= 500 else 0
-            self._status_errors[number] = errors % STATUS_ERRORS_MAX
-            if not result.calls and errors < STATUS_ERRORS_MAX:
-                return await self._know(number, callback, result, f"{STATUS}: {response.told}")
-        self._unsure.add(number)
-        response = await self._home.caller.ask(lra, number, callback)
+            self._status_errors[number] = errors % MAX_STATUS_ERRORS
+            if not result.needs_callback and errors < MAX_STATUS_ERRORS:
+                return await self._record_status(
+                    number, callback, result, f"{STATUS}: {response.description}"
+                )
+        self._maybe_called.add(number)
+        response = await self._host.caller.call(lra, number, callback)
         if response.status == 202 and participant.links.status:
-            response = Answer(202, response.body)  # its Location is not needed
-        result = read_callback(outcome, response)
-        return await self._know(
-            number, callback, result, f"{callback}: {response.told}", response.location
+            response = ParticipantResponse(202, response.body)  # its Location is not needed
+        result = classify_callback(outcome, response)
+        return await self._record_status(
+            number, callback, result, f"{callback}: {response.description}", response.location
         )
 
-    async def _know(
-        self, number: int, callback: Task, result: Known, description: str, location: str = ""
+    async def _record_status(
+        self,
+        number: int,
+        callback: CallbackType,
+        result: CallbackResult,
+        description: str,
+        location: str = "",
     ) -> bool:
-        outcome = Way.CLOSE if callback is Task.COMPLETE else Way.CANCEL
-        problem = "" if result.is_clear else description
-        before = self.known.lra.participants[number]
+        outcome = LRAOutcome.CLOSE if callback is CallbackType.COMPLETE else LRAOutcome.CANCEL
+        problem = "" if result.is_conclusive else description
+        before = self.state.lra.participants[number]
         if (result.status, problem) != (before.status, before.why) or location:
-            await self._note(number, callback, Answered(number, result.status, problem, location))
+            await self._record_event(
+                number, callback, ParticipantResponded(number, result.status, problem, location)
+            )
         if problem:
-            self._say(number, problem)
-        is_ended = self.known.lra.participants[number].has_ended(outcome)
-        if is_ended and result.status is ENDED[outcome]:
-            self._unsure.discard(number)
+            self._log_failure(number, problem)
+        is_ended = self.state.lra.participants[number].has_ended(outcome)
+        if is_ended and result.status is SUCCESS_STATUS[outcome]:
+            self._maybe_called.discard(number)
         return is_ended
 
-    async def _note_why(self, number: int, callback: Task, problem: str) -> None:
-        participant = self.known.lra.participants[number]
+    async def _record_error(self, number: int, callback: CallbackType, problem: str) -> None:
+        participant = self.state.lra.participants[number]
         if participant.why != problem:
-            await self._note(number, callback, Answered(number, participant.status, problem))
-        self._say(number, problem)
+            await self._record_event(
+                number, callback, ParticipantResponded(number, participant.status, problem)
+            )
+        self._log_failure(number, problem)
 
-    def _say(self, number: int, problem: str) -> None:
+    def _log_failure(self, number: int, problem: str) -> None:
         self._failures[number] += 1
-        name, run = self.known.lra.participants[number].name, self.known.run
+        name, run = self.state.lra.participants[number].name, self.state.run
         attempt = self._failures[number]
         message = (
             "callback to participant %s of action %s failed (attempt %d) and is retried: %s; if "
@@ -235,17 +271,17 @@ class Driver:
             number, participant=name, run=run, why=problem, attempt=attempt,
         )  # fmt: skip
 
-    async def _note(self, number: int, callback: Task, event: Event) -> None:
+    async def _record_event(self, number: int, callback: CallbackType, event: LRAEvent) -> None:
         """Append an event, unless a different callback has become due for the participant."""
-        await self._change(lambda lra: [event] if lra.task_of(number) is callback else [])
+        await self._change(lambda lra: [event] if lra.next_callback(number) is callback else [])
 
-    async def _change(self, decide: Callable[[LongRunningAction], Sequence[Event]]) -> None:
-        def decide_if_owner(lra: LongRunningAction) -> Sequence[Event]:
-            if lra.owner != self._home.member:
-                raise Elsewhere
+    async def _change(self, decide: Callable[[LongRunningAction], Sequence[LRAEvent]]) -> None:
+        def decide_if_owner(lra: LongRunningAction) -> Sequence[LRAEvent]:
+            if lra.owner != self._host.member:
+                raise LRAOwnershipLost
             return decide(lra)
 
-        updated = await self._home.actions.change(self.known, decide_if_owner)
+        updated = await self._host.actions.change(self.state, decide_if_owner)
         if updated is None:
-            raise Elsewhere
-        self.known = updated
+            raise LRAOwnershipLost
+        self.state = updated

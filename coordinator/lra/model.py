@@ -20,14 +20,14 @@ from syncpoint.participants.lra.wire import (
 )
 
 
-class Way(StrEnum):
+class LRAOutcome(StrEnum):
     """The outcome requested for an LRA."""
 
     CLOSE = "close"
     CANCEL = "cancel"
 
 
-class Task(StrEnum):
+class CallbackType(StrEnum):
     """The callback to send to a participant next."""
 
     COMPLETE = "complete"
@@ -39,7 +39,7 @@ class Task(StrEnum):
 # Journal events. Later versions may append fields to each.
 
 
-class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
+class LRAStarted(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     """The first event. `id` and `parent` are URLs; `due_ms` is 0 if there is no time limit."""
 
     id: str
@@ -48,7 +48,7 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     due_ms: int = 0
 
 
-class Joined(msgspec.Struct, frozen=True, array_like=True, tag="joined"):
+class ParticipantJoined(msgspec.Struct, frozen=True, array_like=True, tag="joined"):
     """A participant has joined; participants are numbered from 0 in join order.
 
     `nested` is set to its id if the participant is a nested LRA.
@@ -59,50 +59,50 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="joined"):
     nested: str = ""
 
 
-class Left(msgspec.Struct, frozen=True, array_like=True, tag="left"):
+class ParticipantLeft(msgspec.Struct, frozen=True, array_like=True, tag="left"):
     """A participant has left and receives no more callbacks."""
 
     number: int
 
 
-class Moved(msgspec.Struct, frozen=True, array_like=True, tag="moved"):
+class ParticipantMoved(msgspec.Struct, frozen=True, array_like=True, tag="moved"):
     """A participant has changed its callback URLs."""
 
     number: int
     links: Links
 
 
-class Noted(msgspec.Struct, frozen=True, array_like=True, tag="noted"):
+class ParticipantDataChanged(msgspec.Struct, frozen=True, array_like=True, tag="noted"):
     """A participant has replaced the data that every callback passes back to it."""
 
     number: int
     data: str
 
 
-class Limited(msgspec.Struct, frozen=True, array_like=True, tag="limited"):
+class DeadlineSet(msgspec.Struct, frozen=True, array_like=True, tag="limited"):
     """The LRA's deadline has changed; 0 removes it."""
 
     due_ms: int
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True, tag="told"):
+class OutcomeRequested(msgspec.Struct, frozen=True, array_like=True, tag="told"):
     """Close or cancel was requested.
 
     `settled` means that the parent has the same final outcome. `cause` is for display.
     """
 
-    way: Way
+    way: LRAOutcome
     settled: bool = False
     cause: str = ""
 
 
-class Driven(msgspec.Struct, frozen=True, array_like=True, tag="driven"):
+class OwnerAssigned(msgspec.Struct, frozen=True, array_like=True, tag="driven"):
     """`member` sends the callbacks from now on, and any previous owner must stop."""
 
     member: MemberId
 
 
-class Answered(msgspec.Struct, frozen=True, array_like=True, tag="answered"):
+class ParticipantResponded(msgspec.Struct, frozen=True, array_like=True, tag="answered"):
     """A participant's last known status. `why` describes the last inconclusive response.
 
     `status_url` is where to poll it, if it gave no status link when it joined.
@@ -114,43 +114,43 @@ class Answered(msgspec.Struct, frozen=True, array_like=True, tag="answered"):
     status_url: str = ""
 
 
-class Forgotten(msgspec.Struct, frozen=True, array_like=True, tag="forgotten"):
+class ForgetDelivered(msgspec.Struct, frozen=True, array_like=True, tag="forgotten"):
     """A participant has confirmed the `forget` callback."""
 
     number: int
 
 
-class Notified(msgspec.Struct, frozen=True, array_like=True, tag="notified"):
+class AfterDelivered(msgspec.Struct, frozen=True, array_like=True, tag="notified"):
     """A participant has confirmed the `after` callback, which reports the final status."""
 
     number: int
 
 
-class Acknowledged(msgspec.Struct, frozen=True, array_like=True, tag="acknowledged"):
+class FailureAcknowledged(msgspec.Struct, frozen=True, array_like=True, tag="acknowledged"):
     """An operator has acknowledged the LRA's failure, which finishes it."""
 
     by: str
 
 
-Event = (
-    Began
-    | Joined
-    | Left
-    | Moved
-    | Noted
-    | Limited
-    | Told
-    | Driven
-    | Answered
-    | Forgotten
-    | Notified
-    | Acknowledged
+LRAEvent = (
+    LRAStarted
+    | ParticipantJoined
+    | ParticipantLeft
+    | ParticipantMoved
+    | ParticipantDataChanged
+    | DeadlineSet
+    | OutcomeRequested
+    | OwnerAssigned
+    | ParticipantResponded
+    | ForgetDelivered
+    | AfterDelivered
+    | FailureAcknowledged
 )
 
 _FAILED = (ParticipantStatus.FAILED_TO_COMPLETE, ParticipantStatus.FAILED_TO_COMPENSATE)
 
 
-class Participant(msgspec.Struct, frozen=True):
+class LRAParticipantState(msgspec.Struct, frozen=True):
     """The state of one participant. A nested LRA is a participant of its parent."""
 
     links: Links = Links()
@@ -199,18 +199,18 @@ class Participant(msgspec.Struct, frozen=True):
         """Whether it has to be sent `after` once the action has ended."""
         return bool(self.links.after) and not self.is_notified
 
-    def has_ended(self, outcome: Way) -> bool:
+    def has_ended(self, outcome: LRAOutcome) -> bool:
         """Return whether the participant needs no further call to reach `outcome`."""
         if self.has_left or self.has_failed:
             return True
-        if outcome is Way.CLOSE:
+        if outcome is LRAOutcome.CLOSE:
             ended = (ParticipantStatus.COMPLETED, ParticipantStatus.COMPENSATED)
             return self.status in ended or not (self.nested or self.links.complete)
         is_compensated = self.status is ParticipantStatus.COMPENSATED
         return is_compensated or not (self.nested or self.links.compensate)
 
 
-class Tally(msgspec.Struct, frozen=True):
+class ParticipantCounts(msgspec.Struct, frozen=True):
     """Numbers of participants by state, so that an action's status takes constant time."""
 
     not_closed: int = 0
@@ -220,13 +220,13 @@ class Tally(msgspec.Struct, frozen=True):
     completions_to_forget: int = 0
     to_notify: int = 0
 
-    def add(self, participant: Participant, sign: int = 1) -> Tally:
+    def add(self, participant: LRAParticipantState, sign: int = 1) -> ParticipantCounts:
         """Return the counts with a participant added, or removed if `sign` is -1."""
         if participant.has_left:
             return self
-        return Tally(
-            self.not_closed + sign * (not participant.has_ended(Way.CLOSE)),
-            self.not_cancelled + sign * (not participant.has_ended(Way.CANCEL)),
+        return ParticipantCounts(
+            self.not_closed + sign * (not participant.has_ended(LRAOutcome.CLOSE)),
+            self.not_cancelled + sign * (not participant.has_ended(LRAOutcome.CANCEL)),
             self.failed + sign * participant.has_failed,
             self.failures_to_forget + sign * participant.must_forget_failure,
             self.completions_to_forget + sign * participant.must_forget_completion,
@@ -246,75 +246,81 @@ class LongRunningAction(msgspec.Struct, frozen=True):
     client: str = ""
     parent: str = ""
     due_ms: int = 0
-    way: Way | None = None
+    way: LRAOutcome | None = None
     is_settled: bool = False
     was_provisional: bool = False
     cause: str = ""
     owner: MemberId = MemberId("")
     acknowledged_by: str = ""
-    participants: tuple[Participant, ...] = ()
-    tally: Tally = Tally()
+    participants: tuple[LRAParticipantState, ...] = ()
+    tally: ParticipantCounts = ParticipantCounts()
     numbers: Mapping[tuple[str, str], tuple[int, ...]] = {}
-    """The numbers of the participants that have not left, by `Participant.key`."""
+    """The numbers of the participants that have not left, by `LRAParticipantState.key`."""
 
-    def after(self, events: Iterable[Event]) -> LongRunningAction:
+    def apply(self, events: Iterable[LRAEvent]) -> LongRunningAction:
         """Return the state that results from applying `events`."""
         state = self
         for event in events:
-            state = state._after(event)
+            state = state._apply_event(event)
         return state
 
-    def _after(self, event: Event) -> LongRunningAction:
+    def _apply_event(self, event: LRAEvent) -> LongRunningAction:
         match event:
-            case Began(id, client, parent, due_ms):
-                return self._with(id=id, client=client, parent=parent, due_ms=due_ms)
-            case Joined(links, data, nested):
-                joined = Participant(links, data, nested)
-                return self._with(
+            case LRAStarted(id, client, parent, due_ms):
+                return self._replace(id=id, client=client, parent=parent, due_ms=due_ms)
+            case ParticipantJoined(links, data, nested):
+                joined = LRAParticipantState(links, data, nested)
+                return self._replace(
                     participants=(*self.participants, joined),
                     tally=self.tally.add(joined),
                     numbers=self._reindex(len(self.participants), None, joined),
                 )
-            case Limited(due_ms):
-                return self._with(due_ms=due_ms)
-            case Told():
-                return self._told(event)
-            case Driven(member):
-                return self._with(owner=member)
-            case Acknowledged(by):
-                return self._with(acknowledged_by=by) if self.has_failed else self
-        return self._with_participant(event)
+            case DeadlineSet(due_ms):
+                return self._replace(due_ms=due_ms)
+            case OutcomeRequested():
+                return self._apply_outcome(event)
+            case OwnerAssigned(member):
+                return self._replace(owner=member)
+            case FailureAcknowledged(by):
+                return self._replace(acknowledged_by=by) if self.has_failed else self
+        return self._apply_participant_event(event)
 
-    def _with_participant(
-        self, event: Left | Moved | Noted | Answered | Forgotten | Notified
+    def _apply_participant_event(
+        self,
+        event: ParticipantLeft
+        | ParticipantMoved
+        | ParticipantDataChanged
+        | ParticipantResponded
+        | ForgetDelivered
+        | AfterDelivered,
     ) -> LongRunningAction:
         changed: dict[str, object]
         match event:
-            case Left():
+            case ParticipantLeft():
                 changed = {"has_left": True}
-            case Moved(_, links):
+            case ParticipantMoved(_, links):
                 changed = {"links": links}
-            case Noted(_, data):
+            case ParticipantDataChanged(_, data):
                 changed = {"data": data}
-            case Answered(number, status, error, status_url):
+            case ParticipantResponded(number, status, error, status_url):
                 changed = {"status": status, "why": error}
                 if status_url:
                     links = self.participants[number].links
                     changed["links"] = msgspec.structs.replace(links, status=status_url)
-            case Forgotten():
+            case ForgetDelivered():
                 changed = {"is_forgotten": True}
-            case Notified():
+            case AfterDelivered():
                 changed = {"is_notified": True}
         participants, numbers = list(self.participants), self.numbers
         old = participants[event.number]
         new = participants[event.number] = msgspec.structs.replace(old, **changed)
-        if isinstance(event, Left | Moved):
+        if isinstance(event, ParticipantLeft | ParticipantMoved):
             numbers = self._reindex(event.number, old, new)
         counts = self.tally.add(old, -1).add(new)
-        return self._with(participants=tuple(participants), tally=counts, numbers=numbers)
+        return self._replace(participants=tuple(participants), tally=counts, numbers=numbers)
 
     def _reindex(
-        self, number: int, old: Participant | None, new: Participant
+        self, number: int, old: LRAParticipantState | None, new: LRAParticipantState
     ) -> Mapping[tuple[str, str], tuple[int, ...]]:
         numbers = dict(self.numbers)
         if old is not None:
@@ -323,25 +329,27 @@ class LongRunningAction(msgspec.Struct, frozen=True):
             numbers[new.key] = (*numbers.get(new.key, ()), number)
         return numbers
 
-    def _told(self, request: Told) -> LongRunningAction:
+    def _apply_outcome(self, request: OutcomeRequested) -> LongRunningAction:
         if self.is_settled:
             return self
-        is_settled = request.settled or request.way is Way.CANCEL or not self.parent
-        return self._with(
+        is_settled = request.settled or request.way is LRAOutcome.CANCEL or not self.parent
+        return self._replace(
             way=request.way,
             cause=request.cause or self.cause,
             is_settled=is_settled,
             was_provisional=self.was_provisional or not is_settled,
         )
 
-    def _with(self, **changed: object) -> LongRunningAction:
+    def _replace(self, **changed: object) -> LongRunningAction:
         return msgspec.structs.replace(self, **changed)
 
     @property
     def status(self) -> ActionStatus:
         if self.way is None:
             return ActionStatus.ACTIVE
-        pending = self.tally.not_closed if self.way is Way.CLOSE else self.tally.not_cancelled
+        pending = (
+            self.tally.not_closed if self.way is LRAOutcome.CLOSE else self.tally.not_cancelled
+        )
         return _STATUSES[self.way][0 if pending else 1 + bool(self.tally.failed)]
 
     @property
@@ -354,13 +362,13 @@ class LongRunningAction(msgspec.Struct, frozen=True):
         return self.status in (ActionStatus.FAILED_TO_CLOSE, ActionStatus.FAILED_TO_CANCEL)
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """True if nothing more will happen. A failed LRA must be acknowledged first."""
-        has_ended = self.is_settled and not self.is_ending and not self.has_tasks
+        has_ended = self.is_settled and not self.is_ending and not self.has_pending_callbacks
         return has_ended and (not self.has_failed or bool(self.acknowledged_by))
 
     @property
-    def has_tasks(self) -> bool:
+    def has_pending_callbacks(self) -> bool:
         """True if some participant still has to be called."""
         if self.way is None:
             return False
@@ -369,24 +377,30 @@ class LongRunningAction(msgspec.Struct, frozen=True):
         must_forget = self.was_provisional and self.tally.completions_to_forget
         return self.is_settled and bool(must_forget or self.tally.to_notify)
 
-    def task_of(self, number: int) -> Task | None:
+    def next_callback(self, number: int) -> CallbackType | None:
         """Return the callback that is due for a participant, if any."""
         participant = self.participants[number]
         if self.way is None or participant.has_left:
             return None
         if not participant.has_ended(self.way):
-            return Task.COMPLETE if self.way is Way.CLOSE else Task.COMPENSATE
+            return (
+                CallbackType.COMPLETE if self.way is LRAOutcome.CLOSE else CallbackType.COMPENSATE
+            )
         if participant.must_forget_failure:
-            return Task.FORGET
+            return CallbackType.FORGET
         if not self.is_settled or self.is_ending:
             return None
         if self.was_provisional and participant.must_forget_completion:
-            return Task.FORGET
-        return Task.AFTER if participant.must_be_notified else None
+            return CallbackType.FORGET
+        return CallbackType.AFTER if participant.must_be_notified else None
 
 
 _STATUSES = {
-    Way.CLOSE: (ActionStatus.CLOSING, ActionStatus.CLOSED, ActionStatus.FAILED_TO_CLOSE),
-    Way.CANCEL: (ActionStatus.CANCELLING, ActionStatus.CANCELLED, ActionStatus.FAILED_TO_CANCEL),
+    LRAOutcome.CLOSE: (ActionStatus.CLOSING, ActionStatus.CLOSED, ActionStatus.FAILED_TO_CLOSE),
+    LRAOutcome.CANCEL: (
+        ActionStatus.CANCELLING,
+        ActionStatus.CANCELLED,
+        ActionStatus.FAILED_TO_CANCEL,
+    ),
 }
 """For each outcome, the status while in progress, after success and after a failure."""

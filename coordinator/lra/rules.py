@@ -6,34 +6,34 @@ If another entry gets there first, call the function again with the new state.
 
 from __future__ import annotations
 
-from syncpoint.coordinator.lra.answers import FAILED
+from syncpoint.coordinator.lra.answers import FAILURE_STATUS
 from syncpoint.coordinator.lra.model import (
-    Acknowledged,
-    Answered,
-    Event,
-    Forgotten,
-    Joined,
-    Left,
-    Limited,
+    AfterDelivered,
+    DeadlineSet,
+    FailureAcknowledged,
+    ForgetDelivered,
     LongRunningAction,
-    Moved,
-    Noted,
-    Notified,
-    Participant,
-    Told,
-    Way,
+    LRAEvent,
+    LRAOutcome,
+    LRAParticipantState,
+    OutcomeRequested,
+    ParticipantDataChanged,
+    ParticipantJoined,
+    ParticipantLeft,
+    ParticipantMoved,
+    ParticipantResponded,
 )
 from syncpoint.participants.lra.wire import ActionStatus, Links
 
-PARTICIPANTS_MAX = 1000
+MAX_PARTICIPANTS = 1000
 """Per action, including nested actions and participants that have left."""
-NESTING_MAX = 10
+MAX_NESTING = 10
 """Levels below a top-level action. An id contains those of all its ancestors."""
 SKIPPED = "skipped: "
 """Prefix of the `why` of a participant that an operator has skipped."""
 
 
-class Refused(Exception):
+class LRARequestError(Exception):
     """A rejected LRA request. `status` is the HTTP status that the protocol specifies."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -41,134 +41,144 @@ class Refused(Exception):
         self.status = status
 
 
-def begin_nested(lra: LongRunningAction, nested: str) -> list[Event]:
+def begin_nested(lra: LongRunningAction, nested: str) -> list[LRAEvent]:
     """Register a nested LRA as a participant of this one. Idempotent."""
-    if lra.numbers.get(Participant(nested=nested).key):
+    if lra.numbers.get(LRAParticipantState(nested=nested).key):
         return []
-    _refuse_unless_active(lra)
-    _refuse_if_full(lra)
-    if lra.id.count("ParentLRA") >= NESTING_MAX:
-        raise Refused(
-            409, f"actions may be nested {NESTING_MAX} levels deep: join the parent action instead"
+    _ensure_active(lra)
+    _check_capacity(lra)
+    if lra.id.count("ParentLRA") >= MAX_NESTING:
+        raise LRARequestError(
+            409, f"actions may be nested {MAX_NESTING} levels deep: join the parent action instead"
         )
-    return [Joined(nested=nested)]
+    return [ParticipantJoined(nested=nested)]
 
 
-def join(lra: LongRunningAction, links: Links, data: str, due_ms: int) -> list[Event]:
+def join(lra: LongRunningAction, links: Links, data: str, due_ms: int) -> list[LRAEvent]:
     """Enlist a participant. Joining again updates its links and data."""
-    number = number_of(lra, links)
+    number = find_participant(lra, links)
     if number is None:
         is_listener = bool(links.after and not links.compensate)
         if not (is_listener and lra.is_ending):
-            _refuse_unless_active(lra)
-        _refuse_if_full(lra)
-        return [Joined(links, data), *_limit(lra, due_ms)]
-    can_still_cancel = lra.way is Way.CLOSE and not lra.is_settled
+            _ensure_active(lra)
+        _check_capacity(lra)
+        return [ParticipantJoined(links, data), *_tighten_deadline(lra, due_ms)]
+    can_still_cancel = lra.way is LRAOutcome.CLOSE and not lra.is_settled
     if not can_still_cancel:
-        _refuse_unless_active(lra)
-    return [*move(lra, number, links), *_note(lra, number, data), *_limit(lra, due_ms)]
+        _ensure_active(lra)
+    return [
+        *move(lra, number, links),
+        *_update_data(lra, number, data),
+        *_tighten_deadline(lra, due_ms),
+    ]
 
 
-def number_of(lra: LongRunningAction, links: Links) -> int | None:
+def find_participant(lra: LongRunningAction, links: Links) -> int | None:
     """Return the number of the participant with this `compensate` or `after` link, if any."""
-    return min(lra.numbers.get(Participant(links).key, ()), default=None)
+    return min(lra.numbers.get(LRAParticipantState(links).key, ()), default=None)
 
 
-def leave(lra: LongRunningAction, number: int | None) -> list[Event]:
+def leave(lra: LongRunningAction, number: int | None) -> list[LRAEvent]:
     """Remove a participant, so that it receives no callbacks."""
-    _refuse_unless_active(lra)
+    _ensure_active(lra)
     if number is None or not 0 <= number < len(lra.participants):
-        raise Refused(400, f"no such participant has joined {lra.id}")
-    return [] if lra.participants[number].has_left else [Left(number)]
+        raise LRARequestError(400, f"no such participant has joined {lra.id}")
+    return [] if lra.participants[number].has_left else [ParticipantLeft(number)]
 
 
-def move(lra: LongRunningAction, number: int, links: Links) -> list[Event]:
+def move(lra: LongRunningAction, number: int, links: Links) -> list[LRAEvent]:
     """Change a participant's callback URLs. Also allowed while the LRA is ending."""
-    return [] if lra.participants[number].links == links else [Moved(number, links)]
+    return [] if lra.participants[number].links == links else [ParticipantMoved(number, links)]
 
 
-def renew(lra: LongRunningAction, due_ms: int) -> list[Event]:
+def renew(lra: LongRunningAction, due_ms: int) -> list[LRAEvent]:
     """Extend the deadline, or remove it if `due_ms` is 0. An earlier deadline is ignored."""
-    _refuse_unless_active(lra)
+    _ensure_active(lra)
     is_later = due_ms == 0 or due_ms > lra.due_ms
-    return [Limited(due_ms)] if is_later and due_ms != lra.due_ms else []
+    return [DeadlineSet(due_ms)] if is_later and due_ms != lra.due_ms else []
 
 
 def end(
-    lra: LongRunningAction, outcome: Way, *, settled: bool = False, cause: str = ""
-) -> list[Event]:
+    lra: LongRunningAction, outcome: LRAOutcome, *, settled: bool = False, cause: str = ""
+) -> list[LRAEvent]:
     """Request close or cancel. `settled` means that the parent has the same final outcome.
 
     The first request wins, except that a closed nested LRA can still be cancelled.
     """
     if lra.way is None:
-        return [Told(outcome, settled, cause)]
+        return [OutcomeRequested(outcome, settled, cause)]
     if lra.is_settled:
         return []
-    if outcome is Way.CANCEL or settled:
-        return [Told(outcome, settled, cause)]
+    if outcome is LRAOutcome.CANCEL or settled:
+        return [OutcomeRequested(outcome, settled, cause)]
     return []
 
 
-def note(lra: LongRunningAction, links: Links, data: str) -> list[Event]:
+def set_data(lra: LongRunningAction, links: Links, data: str) -> list[LRAEvent]:
     """Store the participant data that was sent with a close or cancel request."""
-    number = number_of(lra, links)
-    return [] if number is None else _note(lra, number, data)
+    number = find_participant(lra, links)
+    return [] if number is None else _update_data(lra, number, data)
 
 
-def _note(lra: LongRunningAction, number: int, data: str) -> list[Event]:
-    return [Noted(number, data)] if data and data != lra.participants[number].data else []
+def _update_data(lra: LongRunningAction, number: int, data: str) -> list[LRAEvent]:
+    return (
+        [ParticipantDataChanged(number, data)]
+        if data and data != lra.participants[number].data
+        else []
+    )
 
 
-def acknowledge(lra: LongRunningAction, by: str) -> list[Event]:
+def acknowledge(lra: LongRunningAction, by: str) -> list[LRAEvent]:
     """Acknowledge a failed LRA, so that it can finish."""
     if lra.acknowledged_by:
         return []
     if not lra.has_failed:
-        raise Refused(412, lra.status)
-    return [Acknowledged(by)]
+        raise LRARequestError(412, lra.status)
+    return [FailureAcknowledged(by)]
 
 
-def skip(lra: LongRunningAction, number: int, by: str, reason: str) -> list[Event]:
+def skip(lra: LongRunningAction, number: int, by: str, reason: str) -> list[LRAEvent]:
     """Stop calling a participant; unless it had finished, it counts as failed.
 
     If that leaves only skipped failures, the operator has seen them all and the action ends.
     """
     participant = lra.participants[number]
-    if lra.way is None or lra.task_of(number) is None:
-        raise Refused(412, f"is not waiting for participant {number}")
+    if lra.way is None or lra.next_callback(number) is None:
+        raise LRARequestError(412, f"is not waiting for participant {number}")
     if participant.nested:
         nested = participant.name.rpartition("/")[2]
-        raise Refused(412, f"is waiting for the nested action {nested}: skip its participant")
-    status = participant.status if participant.has_ended(lra.way) else FAILED[lra.way]
-    events: list[Event] = [
-        Answered(number, status, f"{SKIPPED}{by}: {reason}"),
-        Forgotten(number),
-        Notified(number),
+        raise LRARequestError(
+            412, f"is waiting for the nested action {nested}: skip its participant"
+        )
+    status = participant.status if participant.has_ended(lra.way) else FAILURE_STATUS[lra.way]
+    events: list[LRAEvent] = [
+        ParticipantResponded(number, status, f"{SKIPPED}{by}: {reason}"),
+        ForgetDelivered(number),
+        AfterDelivered(number),
     ]
-    updated = lra.after(events)
+    updated = lra.apply(events)
     if updated.has_failed and all(
         other.why.startswith(SKIPPED) for other in updated.participants if other.has_failed
     ):
-        events.append(Acknowledged(by))
+        events.append(FailureAcknowledged(by))
     return events
 
 
-def _refuse_if_full(lra: LongRunningAction) -> None:
-    if len(lra.participants) >= PARTICIPANTS_MAX:
-        raise Refused(
+def _check_capacity(lra: LongRunningAction) -> None:
+    if len(lra.participants) >= MAX_PARTICIPANTS:
+        raise LRARequestError(
             409,
-            f"an action may have {PARTICIPANTS_MAX} participants: let one participant cover "
+            f"an action may have {MAX_PARTICIPANTS} participants: let one participant cover "
             "several items, or spread them over nested actions",
         )
 
 
-def _limit(lra: LongRunningAction, due_ms: int) -> list[Event]:
+def _tighten_deadline(lra: LongRunningAction, due_ms: int) -> list[LRAEvent]:
     """Apply a deadline if it is earlier than the current one."""
     is_earlier = due_ms and (lra.due_ms == 0 or due_ms < lra.due_ms)
-    return [Limited(due_ms)] if is_earlier and lra.way is None else []
+    return [DeadlineSet(due_ms)] if is_earlier and lra.way is None else []
 
 
-def _refuse_unless_active(lra: LongRunningAction) -> None:
+def _ensure_active(lra: LongRunningAction) -> None:
     if lra.status is not ActionStatus.ACTIVE:
-        raise Refused(412, f"{lra.id} is not active any more: {lra.status}")
+        raise LRARequestError(412, f"{lra.id} is not active any more: {lra.status}")

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.journal import Actions, Standing
-from syncpoint.coordinator.lra.model import Event, LongRunningAction
-from syncpoint.coordinator.lra.rules import Refused
+from syncpoint.coordinator.lra.journal import LRAJournalState, LRAStore
+from syncpoint.coordinator.lra.model import LongRunningAction, LRAEvent
+from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.intervening import Judgement
-from syncpoint.saga.model import Skipped, StepId
+from syncpoint.saga.intervening import InterventionResult
+from syncpoint.saga.model import CompensationSkipped, StepId
 
 
 async def list_failing_participants(journal: Journal, run: RunId) -> list[int]:
     """Return the numbers of the participants whose last callback failed and is being retried."""
-    state = await Actions(journal).read(Standing(run))
+    state = await LRAStore(journal).read(LRAJournalState(run))
     if state is None:
         return []
     lra = state.lra
-    return [n for n, member in enumerate(lra.participants) if member.why and lra.task_of(n)]
+    return [n for n, member in enumerate(lra.participants) if member.why and lra.next_callback(n)]
 
 
 async def skip_participant(
     journal: Journal, run: RunId, step: str, by: str, reason: str, *, dry_run: bool = False
-) -> Judgement | None:
+) -> InterventionResult | None:
     """Record that an action no longer calls a participant.
 
     Args:
@@ -41,26 +41,26 @@ async def skip_participant(
         LogUnavailable: The skip may or may not have been recorded. Retrying is safe.
         ValueError: The journal cannot be read.
     """
-    actions = Actions(journal)
-    state = await actions.read(Standing(run))
+    actions = LRAStore(journal)
+    state = await actions.read(LRAJournalState(run))
     if state is None:
         return None
-    result = Judgement("")
+    result = InterventionResult("")
 
-    def decide(lra: LongRunningAction) -> list[Event]:
+    def decide(lra: LongRunningAction) -> list[LRAEvent]:
         nonlocal result
-        result, events = _judge(lra, step.strip(), by, reason)
+        result, events = _evaluate_skip(lra, step.strip(), by, reason)
         return [] if dry_run else events
 
     return None if await actions.change(state, decide) is None else result
 
 
-def _judge(
+def _evaluate_skip(
     lra: LongRunningAction, step: str, by: str, reason: str
-) -> tuple[Judgement, list[Event]]:
-    if lra.is_over:
-        return Judgement(f"has ended: {lra.status}"), []
-    waiting = [number for number in range(len(lra.participants)) if lra.task_of(number)]
+) -> tuple[InterventionResult, list[LRAEvent]]:
+    if lra.is_finished:
+        return InterventionResult(f"has ended: {lra.status}"), []
+    waiting = [number for number in range(len(lra.participants)) if lra.next_callback(number)]
     matches = [
         number
         for number in waiting
@@ -70,11 +70,11 @@ def _judge(
         numbers = ", ".join(map(str, matches or waiting))
         hint = f"name one of {numbers}" if numbers else f"it is {lra.status} and calls none"
         problem = "several participants" if matches else "no participant"
-        return Judgement(f"is waiting for {problem} {step}: {hint}", contradicts=True), []
+        return InterventionResult(f"is waiting for {problem} {step}: {hint}", is_rejected=True), []
     (number,) = matches
     try:
         events = rules.skip(lra, number, by, reason)
-    except Refused as rejection:
-        return Judgement(str(rejection), contradicts=True), []
-    message = f"no longer calls participant {number}, and is {lra.after(events).status}"
-    return Judgement(message, Skipped(StepId(str(number)), by, reason)), events
+    except LRARequestError as rejection:
+        return InterventionResult(str(rejection), is_rejected=True), []
+    message = f"no longer calls participant {number}, and is {lra.apply(events).status}"
+    return InterventionResult(message, CompensationSkipped(StepId(str(number)), by, reason)), events

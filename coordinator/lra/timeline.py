@@ -4,48 +4,53 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from syncpoint.coordinator.lra.codec import Entry
+from syncpoint.coordinator.lra.codec import LRAEntry
 from syncpoint.coordinator.lra.model import (
-    Acknowledged,
-    Answered,
-    Left,
+    FailureAcknowledged,
     LongRunningAction,
-    Moved,
-    Participant,
-    Way,
+    LRAOutcome,
+    LRAParticipantState,
+    ParticipantLeft,
+    ParticipantMoved,
+    ParticipantResponded,
 )
 from syncpoint.coordinator.lra.rules import SKIPPED
 from syncpoint.saga import model
 from syncpoint.saga.timeline import Failure, Said, StepLine, Timeline, Work, read_timeline
 
 
-def read_actions(entries: Sequence[Entry]) -> Timeline:
+def read_lra_timeline(entries: Sequence[LRAEntry]) -> Timeline:
     """Build the timeline of an LRA's journal; raise `ProtocolError` if it is inconsistent."""
     timeline = read_timeline(
-        model.Entry(model.Token(lra_entry.token.hex()), lra_entry.clock_ms, lra_entry.events)
+        model.JournalEntry(
+            model.WriterToken(lra_entry.token.hex()), lra_entry.clock_ms, lra_entry.events
+        )
         for lra_entry in entries
     )
     lra, steps, requested_ms = LongRunningAction(), list[StepLine](), 0
     for entry in entries:
-        before, lra = lra, lra.after(entry.actions)
+        before, lra = lra, lra.apply(entry.actions)
         changed = list(range(len(steps), len(lra.participants)))
-        steps += [_joined(number, lra.participants[number], entry.clock_ms) for number in changed]
+        steps += [
+            _participant_step(number, lra.participants[number], entry.clock_ms)
+            for number in changed
+        ]
         for event in entry.actions:
-            if isinstance(event, Answered | Left | Moved):
+            if isinstance(event, ParticipantResponded | ParticipantLeft | ParticipantMoved):
                 changed.append(event.number)
-            if isinstance(event, Answered) and event.why.startswith(SKIPPED):
+            if isinstance(event, ParticipantResponded) and event.why.startswith(SKIPPED):
                 by, _, reason = event.why.removeprefix(SKIPPED).partition(": ")
                 timeline.said.append(Said(entry.clock_ms, by, f"skip {event.number}", reason))
-            elif isinstance(event, Answered) and event.why:
+            elif isinstance(event, ParticipantResponded) and event.why:
                 work = steps[event.number].compensation or steps[event.number]
                 work.failures.append(Failure(entry.clock_ms, event.why))
-            elif isinstance(event, Acknowledged) and not _is_resume(entry):
+            elif isinstance(event, FailureAcknowledged) and not _is_resume(entry):
                 timeline.said.append(Said(entry.clock_ms, event.by, "acknowledge", ""))
         if lra.way is not before.way:
             requested_ms, changed = entry.clock_ms, list(range(len(steps)))
         if lra.way is not None:
             for number in changed:
-                _follow(
+                _update_step(
                     steps[number], lra.participants[number], lra.way, requested_ms, entry.clock_ms
                 )
     timeline.said.sort(key=lambda action: action.at_ms)
@@ -53,11 +58,11 @@ def read_actions(entries: Sequence[Entry]) -> Timeline:
     return timeline
 
 
-def _is_resume(entry: Entry) -> bool:
-    return any(isinstance(event, model.Resumed) for event in entry.events)
+def _is_resume(entry: LRAEntry) -> bool:
+    return any(isinstance(event, model.SagaResumed) for event in entry.events)
 
 
-def _joined(number: int, participant: Participant, clock_ms: int) -> StepLine:
+def _participant_step(number: int, participant: LRAParticipantState, clock_ms: int) -> StepLine:
     # Readers see names but not arguments, and a query string may hold business data.
     query = "" if participant.nested else participant.url.partition("?")[2]
     fields = {"data": participant.data, "query": query}
@@ -68,12 +73,16 @@ def _joined(number: int, participant: Participant, clock_ms: int) -> StepLine:
     )  # fmt: skip
 
 
-def _follow(
-    step: StepLine, participant: Participant, outcome: Way, requested_ms: int, clock_ms: int
+def _update_step(
+    step: StepLine,
+    participant: LRAParticipantState,
+    outcome: LRAOutcome,
+    requested_ms: int,
+    clock_ms: int,
 ) -> None:
     """Update a participant's step after an outcome has been requested."""
     has_ended = participant.has_ended(outcome)
-    if outcome is Way.CANCEL:
+    if outcome is LRAOutcome.CANCEL:
         if step.compensation is None:
             step.compensation = Work(requested_ms)
         work, ended = step.compensation, "compensated"

@@ -18,10 +18,10 @@ import msgspec
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId, TransactionId
 
-NAME = re.compile(r"[0-9a-f]{16}")
+MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 
-class InFlight(msgspec.Struct, frozen=True):
+class InFlightTransaction(msgspec.Struct, frozen=True):
     """A transaction that a member is still driving. It is published once it is a second old."""
 
     transaction: TransactionId
@@ -32,7 +32,7 @@ class InFlight(msgspec.Struct, frozen=True):
     """The names of the locks under which it commits."""
 
 
-class Tally(msgspec.Struct, frozen=True):
+class MemberCounters(msgspec.Struct, frozen=True):
     """A member's cumulative counters, which never decrease.
 
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
@@ -61,7 +61,7 @@ class DrainOrder(msgspec.Struct, frozen=True):
     given_ms: int = 0
 
 
-class Beat(msgspec.Struct, frozen=True):
+class Heartbeat(msgspec.Struct, frozen=True):
     """The status that a member publishes periodically.
 
     Attributes:
@@ -78,9 +78,9 @@ class Beat(msgspec.Struct, frozen=True):
 
     clock_ms: int
     count: int
-    in_flight: Sequence[InFlight] = ()
+    in_flight: Sequence[InFlightTransaction] = ()
     sweeps: Sequence[str] = ()
-    tally: Tally = Tally()
+    tally: MemberCounters = MemberCounters()
     obeys: DrainOrder = DrainOrder()
     orders: Mapping[MemberId, DrainOrder] = msgspec.field(default_factory=dict)
     working: int = 0
@@ -88,23 +88,25 @@ class Beat(msgspec.Struct, frozen=True):
     process: int = 0
     is_daemon: bool = False
     reads_notes: bool = False
-    """True if the member supports participant metadata (`Notes`), as releases from 0.2.0 do."""
+    """True if the member supports participant metadata (`SharedMetadata`), as releases from 0.2.0
+    do.
+    """
     awaits: Mapping[str, float] = msgspec.field(default_factory=dict)
     """The locks that it is waiting for, with the seconds waited so far."""
     failure_detection_timeout: float = 1.0
     """The seconds of silence after which other members of a shared log may take over its work."""
 
 
-class Members(Protocol):
+class Membership(Protocol):
     """The membership service. Methods raise `LogUnavailable` if its store does not respond."""
 
-    async def join(self, member: MemberId, heartbeat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
         """Become visible to the other members, until `leave` or the end of the process."""
 
-    async def beat(self, heartbeat: Beat) -> None:
+    async def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Publish a new heartbeat for this member."""
 
-    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
+    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Return the last heartbeat of every live member, including this one.
 
         Args:
@@ -115,14 +117,14 @@ class Members(Protocol):
     async def register_holder(self, seconds: float) -> None:
         """Announce that this member may hold locks for the next `seconds`; see `find_holder`."""
 
-    async def find_holder(self, member: MemberId) -> Beat | None:
+    async def find_holder(self, member: MemberId) -> Heartbeat | None:
         """Return a heartbeat for a lock's holder, or None if the holder has certainly ended.
 
         Unlike `alive`, this includes a member that is only silent. `clock_ms` is an estimate of the
         holder's clock at present. `count` is 0 if no heartbeat of the holder was seen.
         """
 
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         """Return whether a member may have joined, died or sent an order since the last `alive`.
 
         This is called four times a second, and must be cheap for any number of members.
@@ -132,16 +134,16 @@ class Members(Protocol):
         """Leave the membership. Does nothing if this process has not joined."""
 
 
-def advance_clock(heartbeat: Beat, seconds: float) -> Beat:
+def advance_clock(heartbeat: Heartbeat, seconds: float) -> Heartbeat:
     """Return a heartbeat whose clock is `seconds` later."""
     return msgspec.structs.replace(
         heartbeat, clock_ms=heartbeat.clock_ms + int(max(seconds, 0) * 1000)
     )
 
 
-def check_joins(member: MemberId, joined: MemberId | None) -> None:
+def check_can_join(member: MemberId, joined: MemberId | None) -> None:
     """Raise `ProtocolError` if a member has `joined` already, or `member` is not a valid id."""
     if joined is not None:
         raise ProtocolError(f"member {joined} has joined already")
-    if not NAME.fullmatch(member):
+    if not MEMBER_ID_PATTERN.fullmatch(member):
         raise ProtocolError(f"{member!r} is not a member's id: sixteen hexadecimal digits")

@@ -32,21 +32,26 @@ from syncpoint.coordinator.errors import (
     LogUnavailable,
     ProtocolError,
 )
-from syncpoint.coordinator.members.base import NAME, Beat, advance_clock, check_joins
+from syncpoint.coordinator.members.base import (
+    MEMBER_ID_PATTERN,
+    Heartbeat,
+    advance_clock,
+    check_can_join,
+)
 from syncpoint.coordinator.model import MemberId
 
 _JOINING = ".joining-"
 _READ_BYTES = 64 * 1024
-_TICK_NS = 50_000_000
+_MTIME_RESOLUTION_NS = 50_000_000
 """A directory that changed this recently may change again without a new mtime."""
-_ATTEMPTS_MAX = 16
+_MAX_ATTEMPTS = 16
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Beat)
+_decoder = msgspec.msgpack.Decoder(Heartbeat)
 
 
-class FileMembers:
+class FileMembership:
     """`Membership` in a directory, which the first member to join creates.
 
     In a forked child its methods raise `ConfigurationError`. The child keeps no lock, and the
@@ -58,27 +63,27 @@ class FileMembers:
         self._member: MemberId | None = None
         self._descriptor = -1
         self._forked = False
-        self._last_seen: dict[MemberId, Beat] = {}
+        self._last_seen: dict[MemberId, Heartbeat] = {}
         self._changed_ns = 0
         """The directory's mtime at the last scan; 0 forces another scan."""
-        _members.add(self)
+        _instances.add(self)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.directory} as {self._member or 'nobody'}>"
 
-    async def join(self, member: MemberId, heartbeat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
         self._check_not_forked()
-        check_joins(member, self._member)
-        with self._errors():
+        check_can_join(member, self._member)
+        with self._convert_errors():
             self.directory.mkdir(mode=0o700, exist_ok=True)
             self._descriptor = self._create(member, heartbeat)
         self._member = member
 
-    async def beat(self, heartbeat: Beat) -> None:
+    async def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         self._check_not_forked()
         if self._member is None:
             raise ProtocolError("cannot send a heartbeat for a member that has not joined")
-        with self._errors():
+        with self._convert_errors():
             if os.fstat(self._descriptor).st_nlink == 0:
                 # The file was deleted. Without it this member would count as dead.
                 self.directory.mkdir(mode=0o700, exist_ok=True)
@@ -89,27 +94,27 @@ class FileMembers:
             if heartbeat.orders:
                 os.utime(self.directory)  # makes all members rescan, and so receive the orders
 
-    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
+    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         self._check_not_forked()
-        return self._look_around()
+        return self._scan()
 
     async def register_holder(self, seconds: float) -> None:
         """Do nothing: the lock on a member's file proves whether its process runs."""
 
-    async def find_holder(self, member: MemberId) -> Beat | None:
+    async def find_holder(self, member: MemberId) -> Heartbeat | None:
         self._check_not_forked()
         path = self.directory / member
-        with self._errors():
+        with self._convert_errors():
             written = _modified_at(path)
-            heartbeat = self._probe(path) if NAME.fullmatch(member) else None
+            heartbeat = self._probe(path) if MEMBER_ID_PATTERN.fullmatch(member) else None
             if heartbeat is None or self._member is None or _modified_at(path) != written:
                 return heartbeat
             # Both times come from the file system, so this process's clock does not matter.
             return advance_clock(heartbeat, os.fstat(self._descriptor).st_mtime - written)
 
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         self._check_not_forked()
-        with self._errors():
+        with self._convert_errors():
             try:
                 changed_ns = os.stat(self.directory).st_mtime_ns
             except FileNotFoundError:
@@ -130,13 +135,13 @@ class FileMembers:
                 os.unlink(self.directory / member)
         os.close(descriptor)
 
-    def _create(self, member: MemberId, heartbeat: Beat) -> int:
+    def _create(self, member: MemberId, heartbeat: Heartbeat) -> int:
         """Create a locked file with a heartbeat, rename it to the member id, return its descriptor.
 
         Until the file is locked, another member may mistake it for a dead one's and delete it. It
         is then created again.
         """
-        for _ in range(_ATTEMPTS_MAX):
+        for _ in range(_MAX_ATTEMPTS):
             path = self.directory / f"{_JOINING}{secrets.token_hex(8)}"
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
@@ -154,25 +159,25 @@ class FileMembers:
                 return descriptor
         raise LogUnavailable(f"no file can be kept in {self.directory}: something removes them")
 
-    def _look_around(self) -> dict[MemberId, Beat]:
-        alive: dict[MemberId, Beat] = {}
-        with self._errors():
+    def _scan(self) -> dict[MemberId, Heartbeat]:
+        alive: dict[MemberId, Heartbeat] = {}
+        with self._convert_errors():
             try:
                 changed_ns = os.stat(self.directory).st_mtime_ns
                 names = os.listdir(self.directory)
             except FileNotFoundError:
                 changed_ns, names = 0, []
-            is_settled = abs(time.time_ns() - changed_ns) > _TICK_NS
+            is_settled = abs(time.time_ns() - changed_ns) > _MTIME_RESOLUTION_NS
             for name in names:
-                if not NAME.fullmatch(name) and not name.startswith(_JOINING):
+                if not MEMBER_ID_PATTERN.fullmatch(name) and not name.startswith(_JOINING):
                     continue
                 heartbeat = self._probe(self.directory / name)
-                if heartbeat is not None and NAME.fullmatch(name):
+                if heartbeat is not None and MEMBER_ID_PATTERN.fullmatch(name):
                     alive[MemberId(name)] = heartbeat
         self._last_seen, self._changed_ns = alive, changed_ns if is_settled else 0
         return dict(alive)
 
-    def _probe(self, path: Path) -> Beat | None:
+    def _probe(self, path: Path) -> Heartbeat | None:
         """Return a live member's heartbeat. For a dead one, delete its file and return None."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -188,14 +193,14 @@ class FileMembers:
         finally:
             os.close(descriptor)
 
-    def _read(self, descriptor: int, member: MemberId) -> Beat:
-        for _ in range(_ATTEMPTS_MAX):
+    def _read(self, descriptor: int, member: MemberId) -> Heartbeat:
+        for _ in range(_MAX_ATTEMPTS):
             heartbeat = _decode(_read_all(descriptor))
             if heartbeat is not None:
                 return heartbeat
         # Its lock shows that it is alive. A clock of zero only holds the horizon back, which is
         # safe.
-        return self._last_seen.get(member, Beat(clock_ms=0, count=0))
+        return self._last_seen.get(member, Heartbeat(clock_ms=0, count=0))
 
     def _check_not_forked(self) -> None:
         if self._forked:
@@ -205,7 +210,7 @@ class FileMembers:
             )
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _convert_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -231,7 +236,7 @@ def _modified_at(path: Path) -> float:
         return 0.0
 
 
-def _write(descriptor: int, heartbeat: Beat) -> None:
+def _write(descriptor: int, heartbeat: Heartbeat) -> None:
     payload = _encoder.encode(heartbeat)
     data = len(payload).to_bytes(4, "big") + zlib.crc32(payload).to_bytes(4, "big") + payload
     written = os.pwrite(descriptor, data, 0)
@@ -248,7 +253,7 @@ def _read_all(descriptor: int) -> bytes:
             return data
 
 
-def _decode(data: bytes) -> Beat | None:
+def _decode(data: bytes) -> Heartbeat | None:
     """Decode a heartbeat file, or return None after a torn read."""
     payload = data[8 : 8 + int.from_bytes(data[:4], "big")]
     if len(data) < 8 or zlib.crc32(payload) != int.from_bytes(data[4:8], "big"):
@@ -259,11 +264,11 @@ def _decode(data: bytes) -> Beat | None:
         return None
 
 
-_members: weakref.WeakSet[FileMembers] = weakref.WeakSet()
+_instances: weakref.WeakSet[FileMembership] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    for members in _members:
+    for members in _instances:
         members._abandon()
 
 

@@ -12,22 +12,22 @@ import msgspec
 
 from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.stores.base import KeyStore
+from syncpoint.coordinator.stores.base import KeyValueStore
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
     Get,
-    Pair,
+    KeyValue,
+    KVTransaction,
     Put,
-    Relation,
-    Target,
 )
 
 MAX_PURGED = 20
 
 
-class Registration(msgspec.Struct, frozen=True):
+class HolderRegistration(msgspec.Struct, frozen=True):
     """The stored description of a process that may hold locks until `expires_ms`."""
 
     host: str
@@ -46,26 +46,26 @@ class HolderRegistry:
         return self._start + member.encode()
 
     async def register(
-        self, store: KeyStore, member: MemberId, registration: Registration, now_ms: int
+        self, store: KeyValueStore, member: MemberId, registration: HolderRegistration, now_ms: int
     ) -> None:
         """Store a registration, and delete some that crashed processes have left behind."""
         stored = await store.get(Get(self._start, self._start[:-1] + b"0"))
         obsolete = [pair for pair in stored.pairs if _is_obsolete(pair, now_ms)]
         put = Put(self.key(member), msgspec.json.encode(registration))
         purges = (_delete(pair) for pair in obsolete[:MAX_PURGED] if pair.key != put.key)
-        await store.perform(Conditional(then=(put, *purges)))
+        await store.perform(KVTransaction(then=(put, *purges)))
 
-    async def read(self, store: KeyStore, member: MemberId) -> Registration | None:
+    async def read(self, store: KeyValueStore, member: MemberId) -> HolderRegistration | None:
         """Return a member's registration, or None if it has none."""
         pairs = (await store.get(Get(self.key(member)))).pairs
-        return msgspec.json.decode(pairs[0].value, type=Registration) if pairs else None
+        return msgspec.json.decode(pairs[0].value, type=HolderRegistration) if pairs else None
 
 
-def _is_obsolete(pair: Pair, now_ms: int) -> bool:
-    registration = msgspec.json.decode(pair.value, type=Registration)
+def _is_obsolete(pair: KeyValue, now_ms: int) -> bool:
+    registration = msgspec.json.decode(pair.value, type=HolderRegistration)
     return registration.expires_ms < now_ms or has_exited(registration.process)
 
 
-def _delete(pair: Pair) -> Conditional:
-    unchanged = Compare(pair.key, Target.MODIFIED, Relation.EQUAL, pair.modified)
-    return Conditional((unchanged,), (Delete(pair.key),))
+def _delete(pair: KeyValue) -> KVTransaction:
+    unchanged = Compare(pair.key, CompareTarget.MODIFIED, CompareOperator.EQUAL, pair.modified)
+    return KVTransaction((unchanged,), (Delete(pair.key),))

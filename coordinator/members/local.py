@@ -8,38 +8,38 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId
 
 
-class LocalMembers:
+class MemoryMembership:
     """`Membership` in a dictionary that several coordinators of the process may share."""
 
-    def __init__(self, table: dict[MemberId, Beat] | None = None) -> None:
+    def __init__(self, table: dict[MemberId, Heartbeat] | None = None) -> None:
         self._table = table if table is not None else {}
         self._member: MemberId | None = None
 
-    async def join(self, member: MemberId, heartbeat: Beat) -> None:
+    async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
         if self._member is not None:
             raise ProtocolError(f"member {self._member} has joined already")
         self._member = member
         self._table[member] = heartbeat
 
-    async def beat(self, heartbeat: Beat) -> None:
+    async def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         if self._member is None:
             raise ProtocolError("cannot send a heartbeat for a member that has not joined")
         self._table[self._member] = heartbeat
 
-    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
+    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         return dict(self._table)
 
     async def register_holder(self, seconds: float) -> None:
         """Do nothing: a member that is missing from the table has certainly ended."""
 
-    async def find_holder(self, member: MemberId) -> Beat | None:
+    async def find_holder(self, member: MemberId) -> Heartbeat | None:
         return self._table.get(member)
 
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         return True  # calling `alive` is just as cheap
 
     async def leave(self) -> None:

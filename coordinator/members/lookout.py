@@ -9,10 +9,10 @@ from contextlib import suppress
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.model import MemberId
 
-LOOKOUT_SECONDS = 0.25
+POLL_SECONDS = 0.25
 
 
-async def until_one_dies(
+async def wait_for_member_failure(
     list_alive: Callable[[], Awaitable[Collection[MemberId]]], alive: set[MemberId], seconds: float
 ) -> None:
     """Return when a member in `alive` disappears, or after `seconds`.
@@ -22,7 +22,7 @@ async def until_one_dies(
     clock = asyncio.get_running_loop().time
     deadline = clock() + seconds
     while True:
-        await asyncio.sleep(max(min(deadline - clock(), LOOKOUT_SECONDS), 0))
+        await asyncio.sleep(max(min(deadline - clock(), POLL_SECONDS), 0))
         if clock() >= deadline:
             return
         with suppress(LogUnavailable):

@@ -21,16 +21,16 @@ from syncpoint.coordinator.log.incidents import (
     pending_promotions,
 )
 from syncpoint.coordinator.model import Status, TransactionId, Xid
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.operating.next_step import to_type
-from syncpoint.coordinator.operating.picture import Picture
-from syncpoint.coordinator.operating.words import give_word
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.operating.next_step import incident_commands
+from syncpoint.coordinator.operating.picture import ClusterSnapshot
+from syncpoint.coordinator.operating.words import record_decision
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.commands")
 
 
-class Acknowledged(msgspec.Struct):
+class AcknowledgeResult(msgspec.Struct):
     """Result of acknowledging a transaction's incidents.
 
     Attributes:
@@ -52,7 +52,7 @@ async def acknowledge(
     by: str,
     *,
     dry_run: bool = False,
-) -> Acknowledged:
+) -> AcknowledgeResult:
     """Acknowledge every incident of a transaction whose branch is no longer prepared.
 
     The coordinator must be open. With `dry_run`, nothing is changed.
@@ -60,17 +60,17 @@ async def acknowledge(
     Raises:
         LogUnavailable: The log did not respond.
     """
-    snapshot = await look(coordinator, only=transaction)
+    snapshot = await take_snapshot(coordinator, only=transaction)
     if snapshot.view(transaction) is None:
-        return Acknowledged(known=False, status=await coordinator.status(transaction))
-    result = Acknowledged()
+        return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
+    result = AcknowledgeResult()
     log = coordinator.engine().log
     for incident in snapshot.incidents.get(transaction, ()):
-        if problem := _why_not(incident, snapshot):
+        if problem := _blocking_reason(incident, snapshot):
             result.left[incident.gid] = problem
             continue
         if not dry_run:
-            await give_word(log, incident.gid, None, reason, by)
+            await record_decision(log, incident.gid, None, reason, by)
             await log.acknowledge(incident.gid)
         result.forgotten.append(incident)
     return result
@@ -95,23 +95,23 @@ async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) 
     return incident
 
 
-def _why_not(incident: Incident, snapshot: Picture) -> str:
+def _blocking_reason(incident: Incident, snapshot: ClusterSnapshot) -> str:
     """Return why an incident cannot be acknowledged yet, or an empty string if it can."""
     xid = Xid.parse(incident.gid)
     if incident.kind is not None or xid is None:
         return ""
-    if not snapshot.answered(incident.participant):
+    if not snapshot.was_scanned(incident.participant):
         problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
         return (
-            f"{shown_incident(incident)} may still be prepared: {incident.participant}: {problem}"
+            f"{format_incident(incident)} may still be prepared: {incident.participant}: {problem}"
         )
     if all(str(branch.xid) != incident.gid for branch in snapshot.held.get(xid.transaction, ())):
         return ""
-    commands = " or ".join(f"`{command}`" for command in to_type(incident))
-    return f"{shown_incident(incident)} is still prepared: resolve it with {commands}"
+    commands = " or ".join(f"`{command}`" for command in incident_commands(incident))
+    return f"{format_incident(incident)} is still prepared: resolve it with {commands}"
 
 
-def shown_incident(incident: Incident) -> str:
+def format_incident(incident: Incident) -> str:
     """Describe an incident: the branch or server, and what happened to it."""
     if is_server_incident(incident.gid):
         return f"{incident.participant}, {incident_kind(incident)}"

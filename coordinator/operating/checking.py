@@ -12,59 +12,61 @@ from collections.abc import Sequence
 
 import msgspec
 
-from syncpoint.coordinator.barrier import HasBarriers
+from syncpoint.coordinator.barrier import BarrierProvider
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import draw_member_id
-from syncpoint.coordinator.engine.opening import refuse_one_resource
+from syncpoint.coordinator.engine.engine import generate_member_id
+from syncpoint.coordinator.engine.opening import ensure_distinct_resource
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.model import Home, LogId
+from syncpoint.coordinator.model import LogId, LogLocation
 from syncpoint.coordinator.participant import (
-    Binding,
-    Carrier,
     Checkable,
     CheckableLog,
     Finding,
     Level,
     LogCheck,
+    LoggingLastResource,
     Participant,
+    ParticipantBinding,
 )
 from syncpoint.saga import Sagas
 
 
-class Checked(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """The findings for one participant or the decision log."""
 
     name: str
     findings: Sequence[Finding]
 
 
-class Report(msgspec.Struct, frozen=True):
+class CheckReport(msgspec.Struct, frozen=True):
     """The results of all checks. `daemon` covers `[serve]`, if the caller has loaded it."""
 
-    log: Checked
-    participants: Sequence[Checked]
-    daemon: Checked | None = None
+    log: CheckResult
+    participants: Sequence[CheckResult]
+    daemon: CheckResult | None = None
 
     def count(self, level: Level) -> int:
         return sum(finding.level is level for result in self.all for finding in result.findings)
 
     @property
-    def all(self) -> Sequence[Checked]:
+    def all(self) -> Sequence[CheckResult]:
         return (self.log, *self.participants, *([self.daemon] if self.daemon else ()))
 
 
-async def check(coordinator: Coordinator) -> Report:
+async def run_checks(coordinator: Coordinator) -> CheckReport:
     """Check the log and all participants. The coordinator need not be open."""
     log, _ = open_log(coordinator.log_url)
     log_check = await _check_log(log, coordinator.settings)
     identity_findings: dict[str, list[Finding]] = {}
     if coordinator.is_closed:  # an open coordinator has already compared them
-        binding = Binding(log_check.log or LogId("0" * 16), draw_member_id(), coordinator.cluster)
-        identity_findings = await _compared(coordinator, binding, log_check.home)
-    barrier_names = _behind_barriers(coordinator)
+        binding = ParticipantBinding(
+            log_check.log or LogId("0" * 16), generate_member_id(), coordinator.cluster
+        )
+        identity_findings = await _compare_identities(coordinator, binding, log_check.home)
+    barrier_names = _barrier_participants(coordinator)
     checks = [
         _check_participant(
             item, log_check.log, coordinator.settings, has_barriers=item.name in barrier_names
@@ -72,18 +74,18 @@ async def check(coordinator: Coordinator) -> Report:
         for item in coordinator.participants
     ]
     results = [
-        Checked(item.name, [*item.findings, *identity_findings.get(item.name, ())])
+        CheckResult(item.name, [*item.findings, *identity_findings.get(item.name, ())])
         for item in await asyncio.gather(*checks)
     ]
-    return Report(Checked("decision log", log_check.findings), results)
+    return CheckReport(CheckResult("decision log", log_check.findings), results)
 
 
-async def _compared(
-    coordinator: Coordinator, binding: Binding, log_location: Home | None
+async def _compare_identities(
+    coordinator: Coordinator, binding: ParticipantBinding, log_location: LogLocation | None
 ) -> dict[str, list[Finding]]:
     """Return findings for participants that share a resource with an earlier one or the log."""
     timeout, participants = coordinator.settings.scan_timeout, coordinator.participants
-    identities = (_identity(member, binding, timeout) for member in participants)
+    identities = (_read_identity(member, binding, timeout) for member in participants)
     by_identity: dict[str, list[Participant]] = {}
     findings: dict[str, list[Finding]] = {member.name: [] for member in participants}
     try:
@@ -92,7 +94,7 @@ async def _compared(
         ):
             others = by_identity.setdefault(identity, [])
             try:
-                await refuse_one_resource(participant, others if identity else (), identity)
+                await ensure_distinct_resource(participant, others if identity else (), identity)
             except ConfigurationError as error:
                 message, _, fix = str(error).partition(". Fix: ")
                 findings[participant.name].append(
@@ -101,16 +103,20 @@ async def _compared(
             others.append(participant)
             if (
                 log_location
-                and isinstance(participant, Carrier)
+                and isinstance(participant, LoggingLastResource)
                 and identity == log_location.identity
             ):
-                findings[participant.name].append(await _beside_the_log(participant, log_location))
+                findings[participant.name].append(
+                    await _check_colocated_log(participant, log_location)
+                )
     finally:
         await asyncio.gather(*(member.close() for member in participants), return_exceptions=True)
     return findings
 
 
-async def _beside_the_log(participant: Carrier, log_location: Home) -> Finding:
+async def _check_colocated_log(
+    participant: LoggingLastResource, log_location: LogLocation
+) -> Finding:
     if await participant.may_carry(log_location):
         message = "the decision log is in this database: its own commits record the decisions"
         return Finding("decision log", Level.OK, message)
@@ -122,7 +128,9 @@ async def _beside_the_log(participant: Carrier, log_location: Home) -> Finding:
     return Finding("decision log", Level.NOTE, message, fix)
 
 
-async def _identity(participant: Participant, binding: Binding, timeout: float) -> str:
+async def _read_identity(
+    participant: Participant, binding: ParticipantBinding, timeout: float
+) -> str:
     """Open a participant to get its resource identity; return an empty string on failure."""
     try:
         async with asyncio.timeout(timeout):
@@ -131,7 +139,7 @@ async def _identity(participant: Participant, binding: Binding, timeout: float) 
         return ""  # the participant's own check reports the cause
 
 
-def _behind_barriers(coordinator: Coordinator) -> set[str]:
+def _barrier_participants(coordinator: Coordinator) -> set[str]:
     """Return the names of the participants that saga steps use as a barrier."""
     sagas = [item for item in coordinator.companions if isinstance(item, Sagas)]
     barriers = [step.options.barrier for item in sagas for step in item.steps.values()]
@@ -141,24 +149,24 @@ def _behind_barriers(coordinator: Coordinator) -> set[str]:
 async def _check_log(log: Log, settings: Settings) -> LogCheck:
     if isinstance(log, CheckableLog):
         return await log.check(settings)
-    return LogCheck(None, [_unchecked()])
+    return LogCheck(None, [_no_check_finding()])
 
 
 async def _check_participant(
     participant: Participant, log: LogId | None, settings: Settings, *, has_barriers: bool
-) -> Checked:
+) -> CheckResult:
     if not isinstance(participant, Checkable):
-        return Checked(participant.name, [_unchecked()])
+        return CheckResult(participant.name, [_no_check_finding()])
     try:
         findings = [*await participant.check(log, settings)]
-        if has_barriers and isinstance(participant, HasBarriers):
+        if has_barriers and isinstance(participant, BarrierProvider):
             findings += filter(None, [await participant.barriers.check()])
     except Exception as error:
         message = f"the check itself failed with {type(error).__name__}: {one_line(error)}"
         fix = "report it to the author of the adapter"
         findings = [Finding("check", Level.MUST_CHANGE, message, fix)]
-    return Checked(participant.name, findings)
+    return CheckResult(participant.name, findings)
 
 
-def _unchecked() -> Finding:
+def _no_check_finding() -> Finding:
     return Finding("check", Level.NOTE, "this kind has no check: nothing is known of its settings")

@@ -10,9 +10,9 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.log.base import Record, Word
+from syncpoint.coordinator.log.base import DecisionRecord, Word
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -20,17 +20,22 @@ from syncpoint.coordinator.model import (
     TransactionId,
     parse_transaction_id,
 )
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.operating.next_step import Next, next_step
-from syncpoint.coordinator.operating.picture import BranchView, Picture, View
-from syncpoint.coordinator.participant import Holding, ShowsHoldings, ShowsWaiters, Waiter
-from syncpoint.coordinator.transaction.asked import split
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.operating.next_step import NextTransactionAction, predict_next_action
+from syncpoint.coordinator.operating.picture import BranchView, ClusterSnapshot, TransactionView
+from syncpoint.coordinator.participant import (
+    BlockedSession,
+    BlockedSessionReporter,
+    BranchStateReporter,
+    ResourceBranchState,
+)
+from syncpoint.coordinator.transaction.asked import split_attachment
 
 
-class ShownBranch(msgspec.Struct, frozen=True):
+class BranchDetail(msgspec.Struct, frozen=True):
     """One branch: `recorded` is its state in the log, and `holds` its state at the participant.
 
-    `details` is further resource-specific information; see `Holding`.
+    `details` is further resource-specific information; see `ResourceBranchState`.
     """
 
     participant: str
@@ -41,47 +46,47 @@ class ShownBranch(msgspec.Struct, frozen=True):
     details: dict[str, str]
 
 
-class ShownWaiter(Waiter, frozen=True, kw_only=True):
+class BlockedSessionDetail(BlockedSession, frozen=True, kw_only=True):
     """A database session that is blocked by one of a transaction's branches."""
 
     participant: str
 
 
-class Waiting(msgspec.Struct):
+class WaiterReport(msgspec.Struct):
     """The sessions blocked by a transaction, as reported by the `asked` participants.
 
     `unknown` maps participants that could not report to the reason.
     """
 
     asked: set[str] = msgspec.field(default_factory=set)
-    waiters: list[ShownWaiter] = msgspec.field(default_factory=list)
+    waiters: list[BlockedSessionDetail] = msgspec.field(default_factory=list)
     unknown: dict[str, str] = msgspec.field(default_factory=dict)
 
 
-class Told(msgspec.Struct):
+class HoldingsReport(msgspec.Struct):
     """Branch states as reported by the resources; `unknown` maps failed queries to the reason."""
 
-    holdings: dict[BranchId, Holding] = msgspec.field(default_factory=dict)
+    holdings: dict[BranchId, ResourceBranchState] = msgspec.field(default_factory=dict)
     unknown: dict[str, str] = msgspec.field(default_factory=dict)
 
 
-class Answers(msgspec.Struct, frozen=True):
+class ParticipantReports(msgspec.Struct, frozen=True):
     """The diagnostics collected from a transaction's participants."""
 
-    waiting: Waiting = msgspec.field(default_factory=Waiting)
-    told: Told = msgspec.field(default_factory=Told)
+    waiting: WaiterReport = msgspec.field(default_factory=WaiterReport)
+    told: HoldingsReport = msgspec.field(default_factory=HoldingsReport)
 
 
-class Shown(msgspec.Struct, frozen=True):
+class TransactionDetail(msgspec.Struct, frozen=True):
     """Full details of a transaction. `decision` is the decision in the log, or "nothing"."""
 
-    view: View
+    view: TransactionView
     decision: str
     attachment_bytes: int
-    branches: list[ShownBranch]
-    answers: Answers
+    branches: list[BranchDetail]
+    answers: ParticipantReports
     words: list[Word]
-    next: Next
+    next: NextTransactionAction
 
 
 def parse_id(text: str) -> TransactionId:
@@ -92,39 +97,43 @@ def parse_id(text: str) -> TransactionId:
         raise ConfigurationError(f"{error}; `syncpoint list --all` shows the ids") from error
 
 
-class Examined(msgspec.Struct, frozen=True):
+class TransactionLookup(msgspec.Struct, frozen=True):
     """Result of a lookup. If `detail` is None, the transaction is unknown and `status` says why."""
 
-    picture: Picture
-    shown: Shown | None
+    snapshot: ClusterSnapshot
+    detail: TransactionDetail | None
     status: Status | None = None
 
 
-async def examine(coordinator: Coordinator, transaction: TransactionId) -> Examined:
+async def describe_transaction(
+    coordinator: Coordinator, transaction: TransactionId
+) -> TransactionLookup:
     """Collect a transaction's details from an open coordinator, or raise `LogUnavailable`."""
-    snapshot = await look(coordinator, only=transaction)
+    snapshot = await take_snapshot(coordinator, only=transaction)
     view = snapshot.view(transaction)
     if view is None:
-        return Examined(snapshot, None, await coordinator.status(transaction))
+        return TransactionLookup(snapshot, None, await coordinator.status(transaction))
     held = snapshot.held.get(transaction, ())
     record = snapshot.records.get(transaction)
     named = () if record is None else record.decision.named
     # Prefer the record's branches, which carry their tokens.
     branches = {branch.id: branch for branch in (*held, *named)}
     engine = coordinator.engine()
-    waiting = await _ask_who_waits(engine, held)
-    reports = Answers(waiting, await _ask_what_is_held(engine, branches.values()))
+    waiting = await _query_waiters(engine, held)
+    reports = ParticipantReports(waiting, await _query_holdings(engine, branches.values()))
     # Abort is not presumed for a prepared branch older than the log's horizon.
     forgotten = (
         record is None
         and not view.why_unreadable
         and await coordinator.status(transaction) is Status.FORGOTTEN
     )
-    next_action = next_step(view, record, snapshot, coordinator.settings, forgotten=forgotten)
-    return Examined(snapshot, _put_together(view, snapshot, reports, next_action))
+    next_action = predict_next_action(
+        view, record, snapshot, coordinator.settings, forgotten=forgotten
+    )
+    return TransactionLookup(snapshot, _build_detail(view, snapshot, reports, next_action))
 
 
-def why_none(status: Status | None) -> str:
+def explain_missing(status: Status | None) -> str:
     """Explain why nothing is known about a transaction id."""
     if status is Status.FORGOTTEN:
         return "it is older than what the log keeps, and no participant holds a branch of it"
@@ -134,12 +143,14 @@ def why_none(status: Status | None) -> str:
     )
 
 
-async def _ask_what_is_held(engine: Engine, branches: Collection[Branch]) -> Told:
-    report = Told()
+async def _query_holdings(
+    engine: TransactionEngine, branches: Collection[Branch]
+) -> HoldingsReport:
+    report = HoldingsReport()
     names = {branch.participant for branch in branches} & engine.participants.keys()
     for name in sorted(names):
         participant = engine.participants[name]
-        if not isinstance(participant, ShowsHoldings):
+        if not isinstance(participant, BranchStateReporter):
             continue
         try:
             holdings = await participant.holdings([b for b in branches if b.participant == name])
@@ -150,12 +161,12 @@ async def _ask_what_is_held(engine: Engine, branches: Collection[Branch]) -> Tol
     return report
 
 
-async def _ask_who_waits(engine: Engine, held: Sequence[Branch]) -> Waiting:
-    waiting = Waiting()
+async def _query_waiters(engine: TransactionEngine, held: Sequence[Branch]) -> WaiterReport:
+    waiting = WaiterReport()
     for name in sorted({branch.participant for branch in held}):
         participant = engine.participants[name]
-        if not isinstance(participant, ShowsWaiters):
-            if not isinstance(participant, ShowsHoldings):
+        if not isinstance(participant, BlockedSessionReporter):
+            if not isinstance(participant, BranchStateReporter):
                 waiting.unknown[name] = "it cannot tell"
             continue
         waiting.asked.add(name)
@@ -165,45 +176,57 @@ async def _ask_who_waits(engine: Engine, held: Sequence[Branch]) -> Waiting:
             waiting.unknown[name] = one_line(error) or type(error).__name__
             continue
         waiting.waiters += [
-            ShownWaiter(**msgspec.structs.asdict(item), participant=name) for item in waiters
+            BlockedSessionDetail(**msgspec.structs.asdict(item), participant=name)
+            for item in waiters
         ]
     return waiting
 
 
-def _put_together(view: View, snapshot: Picture, reports: Answers, next_action: Next) -> Shown:
+def _build_detail(
+    view: TransactionView,
+    snapshot: ClusterSnapshot,
+    reports: ParticipantReports,
+    next_action: NextTransactionAction,
+) -> TransactionDetail:
     record = snapshot.records.get(view.transaction)
     acknowledged = snapshot.acknowledged(view.transaction)
     branches = []
     for branch in view.branches:
         holding = reports.told.holdings.get(BranchId(branch.branch))
         branches.append(
-            ShownBranch(
+            BranchDetail(
                 branch.participant,
                 branch.branch,
-                "unreadable" if view.why_unreadable else _recorded(branch, record, acknowledged),
-                _holds(branch, snapshot, view, reports) if holding is None else holding.state,
+                "unreadable"
+                if view.why_unreadable
+                else _recorded_state(branch, record, acknowledged),
+                _resource_state(branch, snapshot, view, reports)
+                if holding is None
+                else holding.state,
                 branch.evidence,
                 {} if holding is None else dict(holding.details),
             )
         )
     fallback = "unreadable" if view.why_unreadable else "nothing"
-    return Shown(
+    return TransactionDetail(
         view,
-        fallback if record is None else _decision(record),
-        0 if record is None else len(split(record.attachment)[0]),
+        fallback if record is None else _format_decision(record),
+        0 if record is None else len(split_attachment(record.attachment)[0]),
         branches,
         reports,
-        snapshot.words.get(view.transaction, []),
+        snapshot.decisions.get(view.transaction, []),
         next_action,
     )
 
 
-def _decision(record: Record) -> str:
+def _format_decision(record: DecisionRecord) -> str:
     verdict = str(record.decision.verdict)
     return f"{verdict}, answered {record.answer}" if record.answer else verdict
 
 
-def _recorded(branch: BranchView, record: Record | None, acknowledged: Collection[str]) -> str:
+def _recorded_state(
+    branch: BranchView, record: DecisionRecord | None, acknowledged: Collection[str]
+) -> str:
     if record is None:
         return "nothing"
     if all(branch.branch != recorded.id for recorded in record.decision.named):
@@ -213,7 +236,12 @@ def _recorded(branch: BranchView, record: Record | None, acknowledged: Collectio
     return "acknowledged" if branch.branch in acknowledged else "ended"
 
 
-def _holds(branch: BranchView, snapshot: Picture, view: View, reports: Answers) -> str:
+def _resource_state(
+    branch: BranchView,
+    snapshot: ClusterSnapshot,
+    view: TransactionView,
+    reports: ParticipantReports,
+) -> str:
     """Describe a branch's state at a resource that did not report one itself."""
     held = snapshot.held.get(view.transaction, ())
     if any(branch.branch == held_branch.id for held_branch in held):

@@ -8,21 +8,26 @@ from enum import StrEnum
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import (
-    PAGE,
-    Housekeeping,
-    Record,
-    Unreadable,
-    every_record,
+    PAGE_SIZE,
+    DecisionRecord,
+    LogMaintenance,
+    UndecodableRecord,
+    scan_all_records,
 )
 from syncpoint.coordinator.model import TransactionId, id_floor, id_time_ms
-from syncpoint.coordinator.operating.picture import Picture, State, View, view_of_record
+from syncpoint.coordinator.operating.picture import (
+    ClusterSnapshot,
+    TransactionView,
+    TransactionViewState,
+    view_from_record,
+)
 
-SPAN_MS_FIRST = 1_000
-READ_FIRST = 100
+INITIAL_WINDOW_MS = 1_000
+INITIAL_PAGE_SIZE = 100
 """Most callers need only one screen of results."""
 
 
-class Which(StrEnum):
+class StateFilter(StrEnum):
     """Filter value: a transaction state, or the outcome of a finished transaction."""
 
     IN_FLIGHT = "in-flight"
@@ -33,26 +38,30 @@ class Which(StrEnum):
     ABORTED = "aborted"
 
     @property
-    def is_over(self) -> bool:
+    def selects_finished(self) -> bool:
         """True if the filter selects finished transactions, which are listed newest first."""
-        return self in (Which.FINISHED, Which.COMMITTED, Which.ABORTED)
+        return self in (StateFilter.FINISHED, StateFilter.COMMITTED, StateFilter.ABORTED)
 
-    def has(self, view: View) -> bool:
+    def matches(self, view: TransactionView) -> bool:
         """Return whether a transaction matches this filter."""
-        outcome = view.phase if view.state is State.FINISHED else ""
+        outcome = view.phase if view.state is TransactionViewState.FINISHED else ""
         return self.value in (view.state.value, outcome)
 
 
-async def views_beside(
-    log: Housekeeping, snapshot: Picture, *, backwards: bool
-) -> AsyncIterator[View]:
+async def iter_all_views(
+    log: LogMaintenance, snapshot: ClusterSnapshot, *, backwards: bool
+) -> AsyncIterator[TransactionView]:
     """Yield a snapshot's transactions merged with the log's finished ones, in id order.
 
     `backwards` yields the newest first. The log is read page by page on demand.
     """
     pending = deque(reversed(snapshot.views) if backwards else snapshot.views)
-    records: AsyncIterator[Record | Unreadable]
-    records = newest_first(log, None) if backwards else every_record(log, unfinished_only=False)
+    records: AsyncIterator[DecisionRecord | UndecodableRecord]
+    records = (
+        iter_finished_records(log, None)
+        if backwards
+        else scan_all_records(log, unfinished_only=False)
+    )
     async for record in records:
         id = record.transaction
         while pending and (
@@ -60,13 +69,15 @@ async def views_beside(
         ):
             yield pending.popleft()
         is_in_snapshot = bool(pending) and pending[0].transaction == id
-        if not is_in_snapshot and (isinstance(record, Unreadable) or record.finished):
-            yield view_of_record(record, snapshot.configured, snapshot.members)
+        if not is_in_snapshot and (isinstance(record, UndecodableRecord) or record.finished):
+            yield view_from_record(record, snapshot.configured, snapshot.members)
     for view in pending:
         yield view
 
 
-async def newest_first(log: Housekeeping, before: TransactionId | None) -> AsyncIterator[Record]:
+async def iter_finished_records(
+    log: LogMaintenance, before: TransactionId | None
+) -> AsyncIterator[DecisionRecord]:
     """Yield finished records newest first, only those older than `before` if it is given.
 
     A log can only be scanned forwards, so this reads time windows from the latest to the earliest.
@@ -78,8 +89,8 @@ async def newest_first(log: Housekeeping, before: TransactionId | None) -> Async
     oldest = (await log.scan(None, 1, unfinished_only=False)).records
     if not oldest:
         return
-    until = await _end(log) if before is None else before
-    window_ms, limit = SPAN_MS_FIRST, min(READ_FIRST, PAGE)
+    until = await _upper_bound(log) if before is None else before
+    window_ms, limit = INITIAL_WINDOW_MS, min(INITIAL_PAGE_SIZE, PAGE_SIZE)
     while until > oldest[0].transaction:
         since = id_floor(id_time_ms(until) - window_ms)
         page = await log.scan(since, limit, unfinished_only=False)
@@ -88,18 +99,18 @@ async def newest_first(log: Housekeeping, before: TransactionId | None) -> Async
             window_ms //= 2
             continue
         for record in reversed(records):
-            if isinstance(record, Record) and record.finished:
+            if isinstance(record, DecisionRecord) and record.finished:
                 yield record
         until = since
         if len(records) < limit / 4:
             window_ms *= 2
-        elif limit < PAGE:  # the caller keeps reading, so use larger pages
-            limit, window_ms = min(2 * limit, PAGE), 2 * window_ms
+        elif limit < PAGE_SIZE:  # the caller keeps reading, so use larger pages
+            limit, window_ms = min(2 * limit, PAGE_SIZE), 2 * window_ms
 
 
-async def _end(log: Housekeeping) -> TransactionId:
+async def _upper_bound(log: LogMaintenance) -> TransactionId:
     """Return an id above all recorded ones, including those of members with fast clocks."""
-    at_ms, ahead_ms = now_ms(), SPAN_MS_FIRST
+    at_ms, ahead_ms = now_ms(), INITIAL_WINDOW_MS
     while (await log.scan(id_floor(at_ms), 1, unfinished_only=False)).records:
         at_ms, ahead_ms = at_ms + ahead_ms, 2 * ahead_ms
     return id_floor(at_ms)

@@ -12,12 +12,12 @@ from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-from syncpoint.coordinator.log.shared.log import SharedLog
-from syncpoint.coordinator.lra.codec import is_action
-from syncpoint.coordinator.operating.locks import held_locks
-from syncpoint.coordinator.operating.sagas import Sagas, every_run
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.transaction.keys import SPACE
+from syncpoint.coordinator.log.shared.log import KeyValueLog
+from syncpoint.coordinator.lra.codec import is_lra
+from syncpoint.coordinator.operating.locks import list_held_locks
+from syncpoint.coordinator.operating.sagas import SagaReader, iter_runs
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.transaction.keys import KEY_SPACE
 
 _IDENTITY_QUERY = (
     "SELECT format('postgresql:%s:%s', system_identifier, current_database()) "
@@ -64,47 +64,47 @@ async def read_log_contents(coordinator: Coordinator) -> LogContents:
     engine = coordinator.engine()
     log, contents = engine.log, LogContents()
     if isinstance(log, Journal):
-        async for run in every_run(Sagas(log, {}), ended_too=False):
-            if is_action(run.start):
+        async for run in iter_runs(SagaReader(log, {}), include_ended=False):
+            if is_lra(run.start):
                 contents.unfinished_lras += 1
             else:
                 contents.unfinished_sagas += 1
     databases = _log_databases(log)
     if not databases:
         return contents
-    assert isinstance(log, SharedLog)
+    assert isinstance(log, KeyValueLog)
     resources = await log.resources()
     timeout = coordinator.settings.scan_timeout
     identities = set(await asyncio.gather(*(_read_identity(db, timeout) for db in databases)))
     configured = {participant.name for participant in coordinator.participants}
     contents.schema = databases[0].schema
     contents.in_participant = None in identities or any(r.identity in identities for r in resources)
-    contents.idempotency_keys = await log.count_claims(SPACE)
+    contents.idempotency_keys = await log.count_claims(KEY_SPACE)
     contents.saga_ids = await log.count_ended_sagas()
-    contents.locks = len(await held_locks(log, engine.members))
+    contents.locks = len(await list_held_locks(log, engine.members))
     contents.incidents = len(await log.incidents())
     contents.other_participants = sorted({resource.name for resource in resources} - configured)
     contents.other_processes = len((await engine.members.alive()).keys() - {engine.member})
     return contents
 
 
-def _log_databases(log: Log) -> tuple[PostgreSQLPlace, ...]:
+def _log_databases(log: Log) -> tuple[PostgresURL, ...]:
     if isinstance(log, PaxosLog):
-        return log.place.databases
-    return (log.place,) if isinstance(log, PostgreSQLLog) else ()
+        return log.location.databases
+    return (log.location,) if isinstance(log, PostgreSQLLog) else ()
 
 
-async def _read_identity(database: PostgreSQLPlace, timeout: float) -> str | None:
+async def _read_identity(database: PostgresURL, timeout: float) -> str | None:
     """Return the identity that the database has as a participant, or None if it is unreachable.
 
     URLs cannot be compared instead: poolers and DNS give one database several of them.
     """
-    from syncpoint.coordinator.postgresql.session import Session  # psycopg is optional
+    from syncpoint.coordinator.postgresql.session import StoreSession  # psycopg is optional
 
     try:
-        session = await Session.open(database, timeout)
+        session = await StoreSession.open(database, timeout)
         try:
-            (rows,) = await session.ask(_IDENTITY_QUERY, timeout)
+            (rows,) = await session.query(_IDENTITY_QUERY, timeout)
         finally:
             session.close()
     except (LogUnavailable, ConfigurationError):

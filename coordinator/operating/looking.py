@@ -12,26 +12,30 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import Engine
-from syncpoint.coordinator.engine.recovery import read_one, scan_participants
-from syncpoint.coordinator.log.base import Log, Unreadable, every_record
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.recovery import read_record, scan_participants
+from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.model import TransactionId, Xid
-from syncpoint.coordinator.operating.picture import Picture, State, view_of
-from syncpoint.coordinator.participant import ShowsHoldings
+from syncpoint.coordinator.operating.picture import (
+    ClusterSnapshot,
+    TransactionViewState,
+    build_view,
+)
+from syncpoint.coordinator.participant import BranchStateReporter
 
-VIEWS_AT_ONCE = 500
-ASKED_AGAIN = 200
+VIEW_BATCH_SIZE = 500
+RECHECK_BATCH_SIZE = 200
 """Number of transactions whose missing log record is checked again per snapshot."""
 
 
-async def look(
+async def take_snapshot(
     coordinator: Coordinator,
     *,
-    finished_too: bool = False,
+    include_finished: bool = False,
     only: TransactionId | None = None,
-    former: Picture | None = None,
-) -> Picture:
+    previous: ClusterSnapshot | None = None,
+) -> ClusterSnapshot:
     """Query the participants, the log and the members, and return transactions oldest first.
 
     Args:
@@ -46,45 +50,54 @@ async def look(
         LogUnavailable: The log did not respond.
     """
     engine = coordinator.engine()
-    former = former or Picture()
-    snapshot = Picture(
+    previous = previous or ClusterSnapshot()
+    snapshot = ClusterSnapshot(
         {item.name for item in coordinator.participants},
         coordinator.unreachable,
-        {name for name, item in engine.participants.items() if isinstance(item, ShowsHoldings)},
-        turn=former.turn + 1,
+        {
+            name
+            for name, item in engine.participants.items()
+            if isinstance(item, BranchStateReporter)
+        },
+        generation=previous.generation + 1,
     )
     # The order matters: branches are evaluated against records read after them, and an owner that
     # is missing in the last step is dead rather than still starting.
-    await _ask_participants(engine, snapshot, former, only)
+    await _scan_branches(engine, snapshot, previous, only)
     await _read_incidents(engine.log, snapshot)
     if only is None:
         await _scan_log(engine.log, snapshot)
-    await _ask_members(engine, snapshot)
-    if finished_too or only:
-        await _read_words(engine.log, snapshot)
-    _keep_what_is_final(snapshot, former)
-    changed = _news(snapshot, former)
+    await _read_members(engine, snapshot)
+    if include_finished or only:
+        await _read_decisions(engine.log, snapshot)
+    _reuse_final_records(snapshot, previous)
+    changed = _changed_transactions(snapshot, previous)
     if only is None:
-        to_read = {item for item in changed | _in_turn(former) if _is_only_named(item, snapshot)}
-        changed |= await _read(engine.log, snapshot, to_read)
+        to_read = {
+            item for item in changed | _recheck_batch(previous) if _lacks_record(item, snapshot)
+        }
+        changed |= await _read_records(engine.log, snapshot, to_read)
     else:
         changed = {only}
-        await _read(engine.log, snapshot, changed)
-    snapshot.views = [item for item in former.views if item.transaction not in changed]
+        await _read_records(engine.log, snapshot, changed)
+    snapshot.views = [item for item in previous.views if item.transaction not in changed]
     for number, transaction in enumerate(filter(snapshot.knows, changed), 1):
-        view = view_of(transaction, snapshot)
-        if finished_too or view.state is not State.FINISHED or only is not None:
+        view = build_view(transaction, snapshot)
+        if include_finished or view.state is not TransactionViewState.FINISHED or only is not None:
             snapshot.views.append(view)
-        if number % VIEWS_AT_ONCE == 0:
+        if number % VIEW_BATCH_SIZE == 0:
             await asyncio.sleep(0)  # let the daemon serve other requests
     snapshot.views.sort(key=attrgetter("transaction"))
-    snapshot.news = changed
-    snapshot.services = len(snapshot.members.keys() - {engine.member}) + engine.sweeps
+    snapshot.changed = changed
+    snapshot.services = len(snapshot.members.keys() - {engine.member}) + engine.runs_recovery
     return snapshot
 
 
-async def _ask_participants(
-    engine: Engine, snapshot: Picture, previous: Picture, only: TransactionId | None
+async def _scan_branches(
+    engine: TransactionEngine,
+    snapshot: ClusterSnapshot,
+    previous: ClusterSnapshot,
+    only: TransactionId | None,
 ) -> None:
     scans, failures = await scan_participants(engine)
     snapshot.unreachable = {
@@ -109,7 +122,7 @@ async def _ask_participants(
         held[branch.xid.transaction] = tuple(sorted(combined, key=attrgetter("participant", "id")))
 
 
-async def _read_incidents(log: Log, snapshot: Picture) -> None:
+async def _read_incidents(log: Log, snapshot: ClusterSnapshot) -> None:
     for incident in await log.incidents():
         xid = Xid.parse(incident.gid)
         if xid is not None:
@@ -119,22 +132,22 @@ async def _read_incidents(log: Log, snapshot: Picture) -> None:
     snapshot.server_incidents += pending_promotions(await log.remembered())
 
 
-async def _scan_log(log: Log, snapshot: Picture) -> None:
-    async for record in every_record(log):
-        if isinstance(record, Unreadable):
-            snapshot.unreadable[record.transaction] = record.why
+async def _scan_log(log: Log, snapshot: ClusterSnapshot) -> None:
+    async for record in scan_all_records(log):
+        if isinstance(record, UndecodableRecord):
+            snapshot.unreadable[record.transaction] = record.reason
         else:
             snapshot.records[record.transaction] = record
 
 
-async def _read_words(log: Log, snapshot: Picture) -> None:
+async def _read_decisions(log: Log, snapshot: ClusterSnapshot) -> None:
     for decision in await log.words():
         xid = Xid.parse(decision.subject)
         transaction = TransactionId(decision.subject) if xid is None else xid.transaction
-        snapshot.words.setdefault(transaction, []).append(decision)
+        snapshot.decisions.setdefault(transaction, []).append(decision)
 
 
-async def _ask_members(engine: Engine, snapshot: Picture) -> None:
+async def _read_members(engine: TransactionEngine, snapshot: ClusterSnapshot) -> None:
     snapshot.members = await engine.members.alive()
     for member, heartbeat in snapshot.members.items():
         snapshot.in_flight.update(
@@ -142,30 +155,32 @@ async def _ask_members(engine: Engine, snapshot: Picture) -> None:
         )
 
 
-def _is_only_named(transaction: TransactionId, snapshot: Picture) -> bool:
+def _lacks_record(transaction: TransactionId, snapshot: ClusterSnapshot) -> bool:
     """Return whether some source reports the transaction but no log record was read for it."""
     return not (
         transaction in snapshot.records or transaction in snapshot.unreadable
     ) and snapshot.knows(transaction)
 
 
-def _keep_what_is_final(snapshot: Picture, previous: Picture) -> None:
+def _reuse_final_records(snapshot: ClusterSnapshot, previous: ClusterSnapshot) -> None:
     """Reuse finished and unreadable records, which the log scan skips and which cannot change."""
     for transaction in previous.records.keys() - snapshot.records.keys():
-        if previous.records[transaction].finished and _is_only_named(transaction, snapshot):
+        if previous.records[transaction].finished and _lacks_record(transaction, snapshot):
             snapshot.records[transaction] = previous.records[transaction]
     for transaction in previous.unreadable.keys() - snapshot.unreadable.keys():
-        if _is_only_named(transaction, snapshot):
+        if _lacks_record(transaction, snapshot):
             snapshot.unreadable[transaction] = previous.unreadable[transaction]
 
 
-def _news(snapshot: Picture, previous: Picture) -> set[TransactionId]:
+def _changed_transactions(
+    snapshot: ClusterSnapshot, previous: ClusterSnapshot
+) -> set[TransactionId]:
     """Return the transactions for which any source has changed since the previous snapshot."""
     if any(
         set(getattr(previous, name)) != set(getattr(snapshot, name))
         for name in ("configured", "unreachable", "unclear")
     ):
-        return {item.transaction for item in previous.views}.union(*snapshot.told)
+        return {item.transaction for item in previous.views}.union(*snapshot.sources)
     changed = {branch.xid.transaction for branch in snapshot.scanned ^ previous.scanned}
     for name in ("records", "unreadable", "incidents", "in_flight"):
         before, now = getattr(previous, name), getattr(snapshot, name)
@@ -177,24 +192,24 @@ def _news(snapshot: Picture, previous: Picture) -> set[TransactionId]:
     return changed
 
 
-def _in_turn(previous: Picture) -> set[TransactionId]:
+def _recheck_batch(previous: ClusterSnapshot) -> set[TransactionId]:
     """Return the next batch of transactions to check again, in round-robin order."""
-    batch_count = -(-len(previous.views) // ASKED_AGAIN) or 1
-    first = previous.turn % batch_count * ASKED_AGAIN
-    return {view.transaction for view in previous.views[first : first + ASKED_AGAIN]}
+    batch_count = -(-len(previous.views) // RECHECK_BATCH_SIZE) or 1
+    first = previous.generation % batch_count * RECHECK_BATCH_SIZE
+    return {view.transaction for view in previous.views[first : first + RECHECK_BATCH_SIZE]}
 
 
-async def _read(
-    log: Log, snapshot: Picture, to_read: Iterable[TransactionId]
+async def _read_records(
+    log: Log, snapshot: ClusterSnapshot, to_read: Iterable[TransactionId]
 ) -> set[TransactionId]:
     """Read records into the snapshot and return the ids for which one exists."""
     changed = set()
-    for record in await asyncio.gather(*(read_one(log, transaction) for transaction in to_read)):
+    for record in await asyncio.gather(*(read_record(log, transaction) for transaction in to_read)):
         if record is None:
             continue
         changed.add(record.transaction)
-        if isinstance(record, Unreadable):
-            snapshot.unreadable[record.transaction] = record.why
+        if isinstance(record, UndecodableRecord):
+            snapshot.unreadable[record.transaction] = record.reason
         else:
             snapshot.records[record.transaction] = record
     return changed

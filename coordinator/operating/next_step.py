@@ -11,15 +11,19 @@ from enum import StrEnum
 import msgspec
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import Incident, Record, Word
+from syncpoint.coordinator.log.base import DecisionRecord, Incident, Word
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
-from syncpoint.coordinator.operating.picture import Picture, State, View
+from syncpoint.coordinator.operating.picture import (
+    ClusterSnapshot,
+    TransactionView,
+    TransactionViewState,
+)
 
-BEATS = 3
+MISSED_HEARTBEATS = 3
 """A live member has finished a transaction if this many of its heartbeats do not list it."""
 
 
-class Actor(StrEnum):
+class NextActor(StrEnum):
     """The party that acts next on a transaction."""
 
     OWNER = "owner"
@@ -28,7 +32,7 @@ class Actor(StrEnum):
     NOBODY = "nobody"
 
 
-class Choice(msgspec.Struct, frozen=True):
+class IncidentChoice(msgspec.Struct, frozen=True):
     """An operator's option for an incident: commit or rollback of `branch`, or forget."""
 
     verb: str
@@ -41,7 +45,7 @@ class Choice(msgspec.Struct, frozen=True):
         return f"syncpoint resolve {transaction} --branch {self.branch} {self.verb} --reason TEXT"
 
 
-class Next(msgspec.Struct, frozen=True):
+class NextTransactionAction(msgspec.Struct, frozen=True):
     """What happens next to a transaction.
 
     `within_seconds` is the longest delay, or null if unknown. `commands` are CLI commands to run in
@@ -49,36 +53,36 @@ class Next(msgspec.Struct, frozen=True):
     """
 
     text: str
-    actor: Actor
+    actor: NextActor
     within_seconds: float | None = None
     commands: Sequence[str] = ()
-    choices: Sequence[Choice] = ()
+    choices: Sequence[IncidentChoice] = ()
 
 
-def next_step(
-    view: View,
-    record: Record | None,
-    snapshot: Picture,
+def predict_next_action(
+    view: TransactionView,
+    record: DecisionRecord | None,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     *,
     forgotten: bool = False,
-) -> Next:
+) -> NextTransactionAction:
     """Describe what will happen to a transaction.
 
     `forgotten` means that it has no record and is older than the log's horizon.
     """
     if view.why_unreadable:
-        return Next(
+        return NextTransactionAction(
             f"nothing: its record cannot be read ({view.why_unreadable}); run a version of "
             "syncpoint that can, or restore the log from its backup. No other transaction waits "
             "for it",
-            Actor.PERSON,
+            NextActor.PERSON,
         )
-    if view.state is State.NEEDS_PERSON:
-        return _person(view, snapshot)
+    if view.state is TransactionViewState.NEEDS_PERSON:
+        return _next_for_incidents(view, snapshot)
     verdict = None if record is None else record.answer or record.decision.verdict
-    if view.state is State.FINISHED:
-        return Next(_finished(view, verdict, snapshot), Actor.NOBODY)
+    if view.state is TransactionViewState.FINISHED:
+        return NextTransactionAction(_describe_finished(view, verdict, snapshot), NextActor.NOBODY)
     outcome = {
         None: "is rolled back, unless a commit is recorded first",
         Verdict.ABORT: "is rolled back",
@@ -93,22 +97,26 @@ def next_step(
         branch.participant for branch in view.branches if branch.state == "not configured"
     )
     if missing:
-        return _not_configured(missing, outcome)
+        return _next_for_unconfigured(missing, outcome)
     unreachable = sorted(
         {branch.participant for branch in view.branches} & snapshot.unreachable.keys()
     )
-    if view.state is State.IN_FLIGHT:
-        return _in_flight(view, verdict, outcome + _once(unreachable), snapshot, settings)
-    return _in_doubt(outcome, unreachable, snapshot.services, settings)
+    if view.state is TransactionViewState.IN_FLIGHT:
+        return _next_for_in_flight(
+            view, verdict, outcome + _once_reachable(unreachable), snapshot, settings
+        )
+    return _next_for_in_doubt(outcome, unreachable, snapshot.services, settings)
 
 
-def to_type(incident: Incident) -> list[str]:
+def incident_commands(incident: Incident) -> list[str]:
     """Return the alternative CLI commands for an incident whose branch may still exist."""
     xid = Xid.parse(incident.gid)
-    return [choice.command(xid.transaction) for choice in choices_of(incident)] if xid else []
+    return [choice.command(xid.transaction) for choice in incident_choices(incident)] if xid else []
 
 
-def choices_of(incident: Incident, *, gone: bool = False, word: Word | None = None) -> list[Choice]:
+def incident_choices(
+    incident: Incident, *, gone: bool = False, decision: Word | None = None
+) -> list[IncidentChoice]:
     """Return an operator's options for an incident.
 
     `gone` means that the participant no longer holds the branch. `decision` is the operator
@@ -118,9 +126,9 @@ def choices_of(incident: Incident, *, gone: bool = False, word: Word | None = No
     if xid is None:
         return []
     if incident.kind is not None or gone:
-        return [Choice("forget")]
-    verdicts = ("commit", "rollback") if word is None else (_verb(word),)
-    return [Choice(verb, xid.branch) for verb in verdicts]
+        return [IncidentChoice("forget")]
+    verdicts = ("commit", "rollback") if decision is None else (_verb(decision),)
+    return [IncidentChoice(verb, xid.branch) for verb in verdicts]
 
 
 def forget_command(transaction: TransactionId) -> str:
@@ -131,18 +139,18 @@ def _verb(decision: Word) -> str:
     return "commit" if decision.verdict is Verdict.COMMIT else "rollback"
 
 
-def _person(view: View, snapshot: Picture) -> Next:
+def _next_for_incidents(view: TransactionView, snapshot: ClusterSnapshot) -> NextTransactionAction:
     held = {str(branch.xid) for branch in snapshot.held.get(view.transaction, ())}
     decisions = {
         item.subject: item
-        for item in snapshot.words.get(view.transaction, ())
+        for item in snapshot.decisions.get(view.transaction, ())
         if item.verdict is not None
     }
     incidents = snapshot.incidents.get(view.transaction, ())
     parts: list[str] = []
-    choices: list[Choice] = []
+    choices: list[IncidentChoice] = []
     for incident in incidents:
-        gone = incident.gid not in held and snapshot.answered(incident.participant)
+        gone = incident.gid not in held and snapshot.was_scanned(incident.participant)
         where = f"branch {incident.gid.rpartition(':')[2]} of {incident.participant}"
         if incident.kind is not None:
             parts.append(
@@ -159,16 +167,18 @@ def _person(view: View, snapshot: Picture) -> Next:
             )
         else:
             parts.append(f"compare the databases, then give {where} the same outcome as the others")
-        choices += choices_of(incident, gone=gone, word=decisions.get(incident.gid))
+        choices += incident_choices(incident, gone=gone, decision=decisions.get(incident.gid))
     text = f"nothing automatically: {'; '.join(parts)}"
     if held - {item.gid for item in incidents}:
         text += "; its other branches are resolved by the sweep"
     choices = list(dict.fromkeys(choices))
     commands = [item.command(view.transaction) for item in choices]
-    return Next(text, Actor.PERSON, commands=commands, choices=choices)
+    return NextTransactionAction(text, NextActor.PERSON, commands=commands, choices=choices)
 
 
-def _finished(view: View, verdict: Verdict | None, snapshot: Picture) -> str:
+def _describe_finished(
+    view: TransactionView, verdict: Verdict | None, snapshot: ClusterSnapshot
+) -> str:
     if verdict is None:
         return "nothing: it has finished, and only the operator's decision is retained"
     ended = "committed" if verdict is Verdict.COMMIT else "rolled back"
@@ -182,85 +192,91 @@ def _finished(view: View, verdict: Verdict | None, snapshot: Picture) -> str:
     return f"nothing: it has {ended}{where}, and its record is kept for a while"
 
 
-def _not_configured(missing: list[str], outcome: str) -> Next:
+def _next_for_unconfigured(missing: list[str], outcome: str) -> NextTransactionAction:
     names = " and ".join(missing)
-    return Next(
+    return NextTransactionAction(
         f"it {outcome} by a process that has {names}, which is not configured here: if no "
         "process has "
         "it any more, put it back into the configuration and recover. No other transaction waits "
         "for it",
-        Actor.SWEEP,
+        NextActor.SWEEP,
         commands=["syncpoint recover"],
     )
 
 
-def _in_flight(
-    view: View, verdict: Verdict | None, outcome: str, snapshot: Picture, settings: Settings
-) -> Next:
+def _next_for_in_flight(
+    view: TransactionView,
+    verdict: Verdict | None,
+    outcome: str,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+) -> NextTransactionAction:
     if view.phase == "aborted" and view.seconds_left is not None:
-        return Next(
+        return NextTransactionAction(
             "it cannot commit any more. Its owner keeps its locks until its function returns, for "
             f"at most {view.seconds_left:.0f} s; to free them now end its database sessions",
-            Actor.OWNER,
+            NextActor.OWNER,
             view.seconds_left,
         )
     if verdict is not None:
-        return Next(
+        return NextTransactionAction(
             f"its owner retries with a backoff of up to {settings.retry_most:g} s, and a sweep "
             f"every {settings.sweep_interval:g} s, until it {outcome}",
-            Actor.OWNER,
+            NextActor.OWNER,
             settings.retry_most,
         )
     abort = [f"syncpoint resolve {view.transaction} abort --reason TEXT"]
     if view.seconds_left is not None:
         remaining = view.seconds_left
-        return Next(
+        return NextTransactionAction(
             f"its owner continues it for at most {remaining:.0f} s; then it {outcome}. It "
             "can be aborted "
             "now",
-            Actor.OWNER,
+            NextActor.OWNER,
             remaining,
             abort,
         )
-    max_delay = BEATS * settings.beat_interval + 2 * settings.sweep_interval
+    max_delay = MISSED_HEARTBEATS * settings.beat_interval + 2 * settings.sweep_interval
     if view.age_seconds > max_delay:
         owner = snapshot.members[MemberId(view.owner)]
-        return Next(
+        return NextTransactionAction(
             f"its owner, process {owner.process} of {owner.host}, is alive but does not report it "
             f"as running: it may hang. {settings.timeout_max:g} s after a sweep has first seen "
             f"it, it {outcome}. To free its locks now, abort it or stop that process",
-            Actor.SWEEP,
+            NextActor.SWEEP,
             commands=abort,
         )
-    return Next(
+    return NextTransactionAction(
         f"its owner continues it if it is younger than a second; if it was abandoned, it {outcome} "
         f"within about {max_delay:g} s. It can be aborted now",
-        Actor.OWNER,
+        NextActor.OWNER,
         max_delay,
         abort,
     )
 
 
-def _in_doubt(outcome: str, unreachable: list[str], services: int, settings: Settings) -> Next:
+def _next_for_in_doubt(
+    outcome: str, unreachable: list[str], services: int, settings: Settings
+) -> NextTransactionAction:
     interval = settings.sweep_interval
     if not services:
         wait = " --wait 60" if unreachable else ""
-        return Next(
+        return NextTransactionAction(
             "no service runs: with `syncpoint recover`, or once one does, it "
-            f"{outcome}{_once(unreachable)}",
-            Actor.PERSON,
+            f"{outcome}{_once_reachable(unreachable)}",
+            NextActor.PERSON,
             commands=[f"syncpoint recover{wait}"],
         )
     if unreachable:
-        return Next(
+        return NextTransactionAction(
             f"it is tried again by the sweep of a service, every {interval:g} s: it {outcome}"
-            f"{_once(unreachable)}",
-            Actor.SWEEP,
+            f"{_once_reachable(unreachable)}",
+            NextActor.SWEEP,
         )
-    return Next(
-        f"with a sweep of a service, every {interval:g} s, it {outcome}", Actor.SWEEP, interval
+    return NextTransactionAction(
+        f"with a sweep of a service, every {interval:g} s, it {outcome}", NextActor.SWEEP, interval
     )
 
 
-def _once(unreachable: list[str]) -> str:
+def _once_reachable(unreachable: list[str]) -> str:
     return f", once {' and '.join(unreachable)} can be reached" if unreachable else ""

@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import PUBLISHED_AFTER_SECONDS, now_ms
-from syncpoint.coordinator.log.base import Incident, Record, Unreadable, Word
-from syncpoint.coordinator.members.base import Beat, InFlight
+from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS, now_ms
+from syncpoint.coordinator.log.base import DecisionRecord, Incident, UndecodableRecord, Word
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (
     Branch,
     MemberId,
@@ -27,10 +27,10 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 
-ENDED = frozenset({"ended", "gone"})
+COMPLETED_BRANCH_STATES = frozenset({"ended", "gone"})
 
 
-class State(StrEnum):
+class TransactionViewState(StrEnum):
     """A transaction's state, by who must act next: its owner, recovery, an operator or no one."""
 
     IN_FLIGHT = "in-flight"
@@ -54,7 +54,7 @@ class BranchView(msgspec.Struct, frozen=True, gc=False):
     evidence: str = ""
 
 
-class View(msgspec.Struct, frozen=True, gc=False):
+class TransactionView(msgspec.Struct, frozen=True, gc=False):
     """An operator's view of one transaction.
 
     `owner` is the member that started it, or empty if unknown. `seconds_left` (until its deadline)
@@ -62,7 +62,7 @@ class View(msgspec.Struct, frozen=True, gc=False):
     """
 
     transaction: TransactionId
-    state: State
+    state: TransactionViewState
     phase: str
     branches: tuple[BranchView, ...]
     owner: str
@@ -78,17 +78,21 @@ class View(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ended(self) -> int:
-        return sum(branch.state in ENDED for branch in self.branches)
+        return sum(branch.state in COMPLETED_BRANCH_STATES for branch in self.branches)
 
     @property
-    def left_at(self) -> Set[str]:
+    def unresolved_participants(self) -> Set[str]:
         """The participants with unresolved branches, if the transaction is in doubt."""
-        if self.state is not State.IN_DOUBT:
+        if self.state is not TransactionViewState.IN_DOUBT:
             return frozenset()
-        return {branch.participant for branch in self.branches if branch.state not in ENDED}
+        return {
+            branch.participant
+            for branch in self.branches
+            if branch.state not in COMPLETED_BRANCH_STATES
+        }
 
     @property
-    def standing(self) -> tuple[object, ...]:
+    def state_key(self) -> tuple[object, ...]:
         """The fields that do not change merely with the passage of time."""
         branches = tuple(
             (branch.participant, branch.branch, branch.state) for branch in self.branches
@@ -98,13 +102,16 @@ class View(msgspec.Struct, frozen=True, gc=False):
     @property
     def version(self) -> str:
         """A hash of `state_key`, with which actions detect concurrent changes."""
-        encoded = repr((self.transaction, *self.standing)).encode()
+        encoded = repr((self.transaction, *self.state_key)).encode()
         return blake2s(encoded, digest_size=6).hexdigest()
 
     @property
-    def is_passing(self) -> bool:
+    def is_transient(self) -> bool:
         """True for a young in-flight transaction, which will normally finish by itself."""
-        return self.state is State.IN_FLIGHT and self.age_seconds < PUBLISHED_AFTER_SECONDS
+        return (
+            self.state is TransactionViewState.IN_FLIGHT
+            and self.age_seconds < PUBLISH_AFTER_SECONDS
+        )
 
     def as_plain(self) -> dict[str, Any]:
         """Return a JSON-compatible dict that includes the derived fields."""
@@ -112,7 +119,7 @@ class View(msgspec.Struct, frozen=True, gc=False):
         return plain | {"age_seconds": self.age_seconds, "ended": self.ended}
 
 
-class Picture(msgspec.Struct):
+class ClusterSnapshot(msgspec.Struct):
     """The data collected from the participants, the log and the members.
 
     Attributes:
@@ -131,77 +138,83 @@ class Picture(msgspec.Struct):
     configured: Collection[str] = frozenset()
     unreachable: Mapping[str, str] = msgspec.field(default_factory=dict)
     unclear: Collection[str] = frozenset()
-    news: Set[TransactionId] = frozenset()
-    turn: int = 0
+    changed: Set[TransactionId] = frozenset()
+    generation: int = 0
     services: int = 0
-    members: Mapping[MemberId, Beat] = msgspec.field(default_factory=dict)
+    members: Mapping[MemberId, Heartbeat] = msgspec.field(default_factory=dict)
     scanned: Set[Branch] = frozenset()
     held: dict[TransactionId, tuple[Branch, ...]] = msgspec.field(default_factory=dict)
-    records: dict[TransactionId, Record] = msgspec.field(default_factory=dict)
+    records: dict[TransactionId, DecisionRecord] = msgspec.field(default_factory=dict)
     unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
     incidents: dict[TransactionId, list[Incident]] = msgspec.field(default_factory=dict)
     server_incidents: list[Incident] = msgspec.field(default_factory=list)
-    words: dict[TransactionId, list[Word]] = msgspec.field(default_factory=dict)
-    in_flight: dict[TransactionId, tuple[MemberId, InFlight]] = msgspec.field(default_factory=dict)
-    views: list[View] = msgspec.field(default_factory=list)
+    decisions: dict[TransactionId, list[Word]] = msgspec.field(default_factory=dict)
+    in_flight: dict[TransactionId, tuple[MemberId, InFlightTransaction]] = msgspec.field(
+        default_factory=dict
+    )
+    views: list[TransactionView] = msgspec.field(default_factory=list)
 
-    def answered(self, participant: str) -> bool:
+    def was_scanned(self, participant: str) -> bool:
         """Return whether a participant reported its branches."""
         return participant in self.configured and participant not in self.unreachable
 
     @property
-    def told(self) -> tuple[Mapping[TransactionId, object], ...]:
+    def sources(self) -> tuple[Mapping[TransactionId, object], ...]:
         """The data from each source, keyed by transaction."""
         return (
-            self.held, self.records, self.unreadable, self.incidents, self.in_flight, self.words
+            self.held, self.records, self.unreadable, self.incidents, self.in_flight, self.decisions
         )  # fmt: skip
 
     def knows(self, transaction: TransactionId) -> bool:
         """Return whether any source reports the transaction."""
-        return any(transaction in source for source in self.told)
+        return any(transaction in source for source in self.sources)
 
     def acknowledged(self, transaction: TransactionId) -> dict[str, Word]:
         """Return the operator acknowledgements of a transaction's incidents, by branch id."""
-        decisions = self.words.get(transaction, ())
+        decisions = self.decisions.get(transaction, ())
         return {
             decision.subject.rpartition(":")[2]: decision
             for decision in decisions
             if decision.verdict is None
         }
 
-    def view(self, transaction: TransactionId) -> View | None:
-        return find(self.views, transaction)
+    def view(self, transaction: TransactionId) -> TransactionView | None:
+        return find_view(self.views, transaction)
 
 
 _id = attrgetter("transaction")
 
 
-def position_of(views: Sequence[View], transaction: str) -> int:
+def bisect_views(views: Sequence[TransactionView], transaction: str) -> int:
     """Return the index of the first view whose id is at least `transaction`."""
     return bisect_left(views, transaction, key=_id)
 
 
-def find(views: Sequence[View], transaction: TransactionId) -> View | None:
+def find_view(
+    views: Sequence[TransactionView], transaction: TransactionId
+) -> TransactionView | None:
     """Find a transaction in a sequence of views sorted by id."""
-    index = position_of(views, transaction)
+    index = bisect_views(views, transaction)
     if index < len(views) and views[index].transaction == transaction:
         return views[index]
     return None
 
 
-def view_of_record(
-    record: Record | Unreadable, configured: Collection[str], members: Mapping[MemberId, Beat]
-) -> View:
+def view_from_record(
+    record: DecisionRecord | UndecodableRecord,
+    configured: Collection[str],
+    members: Mapping[MemberId, Heartbeat],
+) -> TransactionView:
     """Build a view from a finished record alone. Abort records have no owner or branches."""
-    snapshot = Picture(configured, members=members)
-    if isinstance(record, Unreadable):
-        snapshot.unreadable[record.transaction] = record.why
+    snapshot = ClusterSnapshot(configured, members=members)
+    if isinstance(record, UndecodableRecord):
+        snapshot.unreadable[record.transaction] = record.reason
     else:
         snapshot.records[record.transaction] = record
-    return view_of(record.transaction, snapshot)
+    return build_view(record.transaction, snapshot)
 
 
-def view_of(transaction: TransactionId, snapshot: Picture) -> View:
+def build_view(transaction: TransactionId, snapshot: ClusterSnapshot) -> TransactionView:
     """Build a transaction's view from all sources in a snapshot."""
     record = snapshot.records.get(transaction)
     incidents = {item.gid: item for item in snapshot.incidents.get(transaction, ())}
@@ -218,16 +231,20 @@ def view_of(transaction: TransactionId, snapshot: Picture) -> View:
     recorded_ids = {item.id for item in recorded}
     remaining = [item for item in held if not ended or item.id not in recorded_ids]
     if incidents or transaction in snapshot.unreadable:
-        state = State.NEEDS_PERSON
-    elif ended and not remaining and not _runs_on(record, flight):
-        state = State.FINISHED
+        state = TransactionViewState.NEEDS_PERSON
+    elif ended and not remaining and not _is_running_after_abort(record, flight):
+        state = TransactionViewState.FINISHED
     else:
-        state = State.IN_FLIGHT if driver or owner_alive else State.IN_DOUBT
-    return View(
+        state = (
+            TransactionViewState.IN_FLIGHT
+            if driver or owner_alive
+            else TransactionViewState.IN_DOUBT
+        )
+    return TransactionView(
         transaction,
         state,
         _phase(transaction, snapshot, remaining),
-        _branches(record, remaining, incidents, flight, snapshot),
+        _branch_views(record, remaining, incidents, flight, snapshot),
         owner or "",
         owner_alive,
         None if flight is None else flight.seconds_left,
@@ -236,14 +253,18 @@ def view_of(transaction: TransactionId, snapshot: Picture) -> View:
     )
 
 
-def _runs_on(record: Record | None, flight: InFlight | None) -> bool:
+def _is_running_after_abort(
+    record: DecisionRecord | None, flight: InFlightTransaction | None
+) -> bool:
     """Return whether an aborted transaction's function is still running and holding locks."""
     if record is None or flight is None or flight.phase != Phase.ACTIVE:
         return False
     return Verdict.ABORT in (record.decision.verdict, record.answer)
 
 
-def _phase(transaction: TransactionId, snapshot: Picture, remaining: Sequence[Branch]) -> str:
+def _phase(
+    transaction: TransactionId, snapshot: ClusterSnapshot, remaining: Sequence[Branch]
+) -> str:
     if transaction in snapshot.unreadable:
         return "unreadable"
     record = snapshot.records.get(transaction)
@@ -262,17 +283,17 @@ def _phase(transaction: TransactionId, snapshot: Picture, remaining: Sequence[Br
     return "rolling back" if remaining else "aborted"
 
 
-def _branches(
-    record: Record | None,
+def _branch_views(
+    record: DecisionRecord | None,
     held: Sequence[Branch],
     incidents: dict[str, Incident],
-    flight: InFlight | None,
-    snapshot: Picture,
+    flight: InFlightTransaction | None,
+    snapshot: ClusterSnapshot,
 ) -> tuple[BranchView, ...]:
     views: dict[str, BranchView] = {}
     for branch in () if record is None else record.decision.named:
         assert record is not None
-        state = _state_of_named(branch, record, snapshot)
+        state = _recorded_branch_state(branch, record, snapshot)
         views[str(branch.xid)] = BranchView(branch.participant, state, branch.id)
     last = None if record is None or record.answer else record.decision.last_resource
     for branch in held:
@@ -289,12 +310,16 @@ def _branches(
     known = {view.participant for view in views.values()}
     working = [] if flight is None else [name for name in flight.branches if name not in known]
     # A branch missing from an existing record was read-only and ended when it voted.
-    default_state = "working" if record is None or _runs_on(record, flight) else "ended"
+    default_state = (
+        "working" if record is None or _is_running_after_abort(record, flight) else "ended"
+    )
     all_views = [*views.values(), *(BranchView(name, default_state) for name in working)]
     return tuple(sorted(all_views, key=lambda view: (view.participant, view.branch)))
 
 
-def _state_of_named(branch: Branch, record: Record, snapshot: Picture) -> str:
+def _recorded_branch_state(
+    branch: Branch, record: DecisionRecord, snapshot: ClusterSnapshot
+) -> str:
     if branch.id in record.ended:
         return "ended"
     if branch == record.decision.last_resource:
@@ -304,14 +329,14 @@ def _state_of_named(branch: Branch, record: Record, snapshot: Picture) -> str:
     return "unreachable" if branch.participant in snapshot.unreachable else "gone"
 
 
-def shown_owner(view: View) -> str:
+def format_owner(view: TransactionView) -> str:
     """Format a transaction's owner and whether it is alive."""
     if not view.owner:
         return "owner unknown"
     return f"owner {view.owner} {'alive' if view.owner_alive else 'dead'}"
 
 
-def shown_age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format an age in the largest unit for which the value is at least 2."""
     for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * length:

@@ -15,51 +15,51 @@ import msgspec
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import PayloadCodecError, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.lra.codec import is_action
-from syncpoint.coordinator.lra.journal import Actions
+from syncpoint.coordinator.lra.codec import is_lra
+from syncpoint.coordinator.lra.journal import LRAStore
 from syncpoint.coordinator.lra.skipping import list_failing_participants
-from syncpoint.coordinator.lra.timeline import read_actions
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.lra.timeline import read_lra_timeline
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.saga import journals
-from syncpoint.saga.course import Course
+from syncpoint.saga.course import SagaJournalState
 from syncpoint.saga.family import Relative, find_children, find_parent
 from syncpoint.saga.intervening import cancel, compensate, resume
-from syncpoint.saga.model import Entry, State
-from syncpoint.saga.service import Service
-from syncpoint.saga.timeline import ENCODED, Timeline, read_timeline
+from syncpoint.saga.model import JournalEntry, SagaState
+from syncpoint.saga.service import ServiceIdentity
+from syncpoint.saga.timeline import ENCODED_NOTICE, Timeline, read_timeline
 
-RUNS_A_READ = 500
-JOURNALS_AT_ONCE = 20
+RUN_PAGE_SIZE = 500
+MAX_CONCURRENT_READS = 20
 PARKED = "parked"
 """Filter value, in addition to the saga states, for sagas that need an operator."""
-MAY_HAVE_ENDED = (State.COMPLETED, State.COMPENSATED, State.FAILED_TO_COMPENSATE)
+FINAL_STATES = (SagaState.COMPLETED, SagaState.COMPENSATED, SagaState.FAILED_TO_COMPENSATE)
 
 
-class Sagas(msgspec.Struct, frozen=True):
+class SagaReader(msgspec.Struct, frozen=True):
     """The saga journals of an open log, with the live members."""
 
     journal: Journal
-    alive: Mapping[MemberId, Beat]
+    alive: Mapping[MemberId, Heartbeat]
 
-    async def entries(self, run: SagaRun) -> list[Entry]:
+    async def entries(self, run: SagaRun) -> list[JournalEntry]:
         """Read a run's whole journal; raise `ValueError` if an entry is unreadable."""
         return await journals.read_entries(self.journal, run.start.run)
 
     async def line(self, run: SagaRun) -> Timeline:
         """Return the timeline of a saga or an LRA; raise `ValueError` if it is unreadable."""
-        if is_action(run.start):
-            return read_actions(await Actions(self.journal).entries(run.start.run))
+        if is_lra(run.start):
+            return read_lra_timeline(await LRAStore(self.journal).entries(run.start.run))
         with suppress(PayloadCodecError):
             if not is_encoded(run.start.body):
                 return read_timeline(await self.entries(run))
         outline = await journals.read_outline(self.journal, run.start.run)
         return Timeline(
-            outline.state or State.RUNNING,
+            outline.state or SagaState.RUNNING,
             owner=outline.owner or "",
             ended_ms=outline.ended_ms,
-            parked=ENCODED if outline.is_parked else "",
+            parked=ENCODED_NOTICE if outline.is_parked else "",
             encoded=True,
         )
 
@@ -93,19 +93,19 @@ class SagaView(msgspec.Struct, frozen=True):
 
         A parked saga matches only `parked` and, if that is its state, `FAILED_TO_COMPENSATE`.
         """
-        if self.parked and state != State.FAILED_TO_COMPENSATE:
+        if self.parked and state != SagaState.FAILED_TO_COMPENSATE:
             return state == PARKED
         return state == self.state
 
 
-class Choice(msgspec.Struct, frozen=True):
+class SagaChoice(msgspec.Struct, frozen=True):
     """An action available for a saga. For `skip`, `step` identifies the compensation."""
 
     verb: str
     step: str = ""
 
 
-class ShownSaga(msgspec.Struct, frozen=True):
+class SagaDetail(msgspec.Struct, frozen=True):
     """Full details of a saga, with the available actions in `choices`.
 
     `service` is the owning service, if recorded. `waits_for` is as in `SagaView`.
@@ -114,8 +114,8 @@ class ShownSaga(msgspec.Struct, frozen=True):
     run: SagaRun
     owner_alive: bool
     line: Timeline
-    choices: list[Choice]
-    service: Service | None
+    choices: list[SagaChoice]
+    service: ServiceIdentity | None
     waits_for: str
     parent: Relative | None = None
     children: list[Relative] = []
@@ -125,11 +125,11 @@ class ShownSaga(msgspec.Struct, frozen=True):
         return id_time_ms(TransactionId(self.run.start.run))
 
 
-async def every_run(reader: Sagas, *, ended_too: bool) -> AsyncIterator[SagaRun]:
+async def iter_runs(reader: SagaReader, *, include_ended: bool) -> AsyncIterator[SagaRun]:
     """Yield saga runs in start order."""
     after = None
     while True:
-        page = await reader.journal.sagas(after, RUNS_A_READ, unended_only=not ended_too)
+        page = await reader.journal.sagas(after, RUN_PAGE_SIZE, unended_only=not include_ended)
         for run in page.runs:
             yield run
         after = page.after
@@ -137,24 +137,29 @@ async def every_run(reader: Sagas, *, ended_too: bool) -> AsyncIterator[SagaRun]
             return
 
 
-async def every_view(
-    reader: Sagas, *, ended_too: bool, which: Callable[[SagaRun], bool] = lambda run: True
+async def iter_saga_views(
+    reader: SagaReader,
+    *,
+    include_ended: bool,
+    predicate: Callable[[SagaRun], bool] = lambda run: True,
 ) -> AsyncIterator[SagaView]:
     """Yield a view of each run in start order, reading journals in batches on demand."""
     runs: list[SagaRun] = []
-    async for run in every_run(reader, ended_too=ended_too):
-        if not which(run):
+    async for run in iter_runs(reader, include_ended=include_ended):
+        if not predicate(run):
             continue
         runs.append(run)
-        if len(runs) == JOURNALS_AT_ONCE:
-            for view in await asyncio.gather(*(view_saga(reader, pending) for pending in runs)):
+        if len(runs) == MAX_CONCURRENT_READS:
+            for view in await asyncio.gather(
+                *(build_saga_view(reader, pending) for pending in runs)
+            ):
                 yield view
             runs = []
-    for view in await asyncio.gather(*(view_saga(reader, pending) for pending in runs)):
+    for view in await asyncio.gather(*(build_saga_view(reader, pending) for pending in runs)):
         yield view
 
 
-async def view_saga(reader: Sagas, run: SagaRun) -> SagaView:
+async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
     """Build a saga's view from its journal. An unreadable journal is reported as parked."""
     try:
         timeline = await reader.line(run)
@@ -171,20 +176,20 @@ async def view_saga(reader: Sagas, run: SagaRun) -> SagaView:
         timeline.doing(),
         timeline.parked,
         timeline.cause,
-        _waits_for(reader, run, timeline),
+        _awaited_service(reader, run, timeline),
         timeline.awaits,
         timeline.until_ms,
         timeline.progress,
     )
 
 
-def _waits_for(reader: Sagas, run: SagaRun, timeline: Timeline) -> str:
-    service = journals.service_of(run)
+def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
+    service = journals.get_service(run)
     is_abandoned = not (timeline.ended_ms or timeline.parked or timeline.owner in reader.alive)
-    return service.shown if service and is_abandoned else ""
+    return service.display_name if service and is_abandoned else ""
 
 
-async def examine_saga(reader: Sagas, saga: str) -> ShownSaga | None:
+async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     """Return a saga's details, or None if unknown; raise `TransactionError` if it is corrupt."""
     run = await reader.journal.find_saga(saga)
     if run is None:
@@ -194,24 +199,24 @@ async def examine_saga(reader: Sagas, saga: str) -> ShownSaga | None:
         entries = [] if timeline.encoded else await reader.entries(run)
     except ValueError as error:
         raise TransactionError(f"saga {saga} cannot be shown: {error}") from error
-    state = Course.read(entries)
-    choices = [] if timeline.encoded else list(_choices(state))
-    if is_action(run.start) and not timeline.encoded:
+    state = SagaJournalState.from_entries(entries)
+    choices = [] if timeline.encoded else list(_available_choices(state))
+    if is_lra(run.start) and not timeline.encoded:
         failing = await list_failing_participants(reader.journal, run.start.run)
-        choices += [Choice("skip", str(number)) for number in failing]
-    service = journals.service_of(run)
-    is_alive, waits_for = timeline.owner in reader.alive, _waits_for(reader, run, timeline)
+        choices += [SagaChoice("skip", str(number)) for number in failing]
+    service = journals.get_service(run)
+    is_alive, waits_for = timeline.owner in reader.alive, _awaited_service(reader, run, timeline)
     parent = await find_parent(reader.journal, run)
     links = list(state.children.links.values())
     children = await find_children(reader.journal, run.start.run, links)
-    return ShownSaga(run, is_alive, timeline, choices, service, waits_for, parent, children)
+    return SagaDetail(run, is_alive, timeline, choices, service, waits_for, parent, children)
 
 
-def _choices(state: Course) -> Iterator[Choice]:
+def _available_choices(state: SagaJournalState) -> Iterator[SagaChoice]:
     for intervention in (resume, cancel, compensate):
         if intervention(state, "", "").event is not None:
-            yield Choice(intervention.__name__)
+            yield SagaChoice(intervention.__name__)
     for step in state.steps.values():
         is_blocked = state.cause is not None and state.children.is_blocked(step.id)
         if (step.is_parked or is_blocked) and not step.undone:
-            yield Choice("skip", step.id)
+            yield SagaChoice("skip", step.id)

@@ -8,38 +8,40 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log.base import Log, Word
 from syncpoint.coordinator.model import TransactionId, Verdict, Xid
-from syncpoint.coordinator.operating.picture import shown_age
+from syncpoint.coordinator.operating.picture import format_age
 from syncpoint.coordinator.runtime.logs import log_transaction
 
 logger = getLogger("syncpoint.commands")
 
-REASON_MAX = 1_000
+MAX_REASON_LENGTH = 1_000
 """Reasons are stored indefinitely, and a drain order's reason is in every heartbeat."""
 
 
-class NoReason(ConfigurationError):
+class InvalidReason(ConfigurationError):
     """An operator's reason is invalid. `problem` says why, and `fix` how to correct it."""
 
     def __init__(self, problem: str, fix: str) -> None:
         super().__init__(f"--reason {problem}: {fix}")
-        self.is_wrong = problem
+        self.problem = problem
         self.fix = fix
 
 
-def read_reason(text: str) -> str:
+def parse_reason(text: str) -> str:
     """Normalize a reason to one line; raise `InvalidReason` if it is empty or too long."""
     reason = one_line(text)
     if not reason:
-        raise NoReason("is empty", "say why: the reason is recorded")
-    if len(reason) > REASON_MAX:
-        raise NoReason(
+        raise InvalidReason("is empty", "say why: the reason is recorded")
+    if len(reason) > MAX_REASON_LENGTH:
+        raise InvalidReason(
             f"has {len(reason)} characters",
-            f"use at most {REASON_MAX}, and link to the rest",
+            f"use at most {MAX_REASON_LENGTH}, and link to the rest",
         )
     return reason
 
 
-async def give_word(log: Log, subject: str, verdict: Verdict | None, reason: str, by: str) -> Word:
+async def record_decision(
+    log: Log, subject: str, verdict: Verdict | None, reason: str, by: str
+) -> Word:
     """Record an operator's decision, and log it so that it appears next to its effects.
 
     Args:
@@ -55,11 +57,11 @@ async def give_word(log: Log, subject: str, verdict: Verdict | None, reason: str
     proposed = Word(subject, verdict, reason, by, now_ms())
     recorded = await log.give_word(proposed)
     if recorded == proposed:
-        _say(proposed)
+        _log_decision(proposed)
     return recorded
 
 
-def _say(decision: Word) -> None:
+def _log_decision(decision: Word) -> None:
     xid = Xid.parse(decision.subject)
     transaction = TransactionId(decision.subject) if xid is None else xid.transaction
     branch = None if xid is None else xid.branch
@@ -69,7 +71,7 @@ def _say(decision: Word) -> None:
         "by": decision.by,
         "reason": decision.reason,
     }
-    arguments = (_asked(decision), decision.by, decision.reason)
+    arguments = (_describe_action(decision), decision.by, decision.reason)
     log_transaction(
         logger,
         WARNING,
@@ -81,13 +83,13 @@ def _say(decision: Word) -> None:
     )
 
 
-def shown_word(decision: Word) -> str:
+def format_decision(decision: Word) -> str:
     """Format an operator decision with its author, age and reason on one line."""
-    ago = shown_age(max(now_ms() - decision.given_ms, 0) / 1000)
-    return f"{_asked(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
+    ago = format_age(max(now_ms() - decision.given_ms, 0) / 1000)
+    return f"{_describe_action(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
 
 
-def _asked(decision: Word) -> str:
+def _describe_action(decision: Word) -> str:
     xid = Xid.parse(decision.subject)
     about = "" if xid is None else f" branch {xid.branch}"
     verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(decision.verdict, "roll back")

@@ -10,74 +10,79 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.paxos.proposer import joins_from
+from syncpoint.coordinator.paxos.proposer import retained_slot
 from syncpoint.coordinator.paxos.requests import (
     Accept,
+    AcceptorRequest,
+    AcceptorState,
     Append,
-    Believe,
-    Confirm,
-    Found,
-    Held,
-    Join,
-    Look,
-    Open,
+    AppendResult,
+    Bootstrap,
+    ConfirmBallot,
+    EntryRow,
+    GetState,
+    JoinBallot,
+    LogPosition,
+    OpenBallot,
+    PrimaryRead,
     Promise,
-    Read,
-    Request,
-    Row,
-    Seen,
-    Start,
-    State,
+    ReadResult,
+    RestoreVote,
+    StartBallot,
     Verify,
-    Written,
 )
-from syncpoint.coordinator.paxos.statements import PAGE, New, Statements
-from syncpoint.coordinator.postgresql.client import snapshot_of
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Rows, Session, TryAgain
-from syncpoint.coordinator.stores.operations import Compare, Conditional, Performed, Register
-from syncpoint.coordinator.stores.operations import Written as Done
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.paxos.statements import COPY_PAGE_ROWS, AcceptorSQL, PutIfAbsentRow
+from syncpoint.coordinator.postgresql.client import build_snapshot
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import Rows, StoreSession, TransactionConflict
+from syncpoint.coordinator.stores.operations import (
+    Compare,
+    KVTransaction,
+    KVTransactionResult,
+    PutIfAbsent,
+    PutResult,
+)
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 
 REQUEST_SECONDS = 1.5
 """Request timeout. A primary that does not respond within it is replaced."""
 COPY_SECONDS = 10.0
 """Timeout for one page when the log is copied."""
-REST_SECONDS = 0.2
+RECONNECT_DELAY_SECONDS = 0.2
 """Delay before reconnecting to an unreachable database."""
-NOTE_SECONDS = 0.5
-WAITING_MOST = 16
+NOTE_INTERVAL_SECONDS = 0.5
+MAX_QUEUED_REQUESTS = 16
 """A database that falls further behind rejoins the ballot later."""
 
-BYTES_A_SECOND = 10_000_000
+BYTES_PER_SECOND = 10_000_000
 """Assumed throughput, by which the timeout of a long message is extended."""
 
 
-class Line:
+class SerialSession:
     """A database session that serves one request at a time, in FIFO order, and reconnects."""
 
-    def __init__(self, url: PostgreSQLPlace, init_sql: str) -> None:
-        self._place = url
-        self._hello = init_sql
-        self._turn = asyncio.Lock()
+    def __init__(self, url: PostgresURL, init_sql: str) -> None:
+        self._url = url
+        self._init_sql = init_sql
+        self._lock = asyncio.Lock()
         self._waiting = 0
-        self._session: Session | None = None
-        self._rests_until = 0.0
+        self._session: StoreSession | None = None
+        self._reconnect_at = 0.0
         self._failure: Exception = LogUnavailable("")
         self._is_closed = False
 
     @asynccontextmanager
-    async def session(self) -> AsyncIterator[Session]:
+    async def session(self) -> AsyncIterator[StoreSession]:
         """Borrow the session. An error in the block closes it, which rolls back its transaction."""
-        if self._waiting >= WAITING_MOST:
-            raise LogUnavailable(f"{self._place} is slower than the others")
+        if self._waiting >= MAX_QUEUED_REQUESTS:
+            raise LogUnavailable(f"{self._url} is slower than the others")
         self._waiting += 1
         try:
-            async with self._turn:
-                session = await self._connected()
+            async with self._lock:
+                session = await self._ensure_connected()
                 try:
                     yield session
-                except TryAgain:  # already rolled back
+                except TransactionConflict:  # already rolled back
                     raise
                 except BaseException:
                     session.close()
@@ -85,26 +90,26 @@ class Line:
         finally:
             self._waiting -= 1
 
-    async def _connected(self) -> Session:
+    async def _ensure_connected(self) -> StoreSession:
         clock = asyncio.get_running_loop().time
         if self._is_closed:
-            raise LogUnavailable(f"{self._place} is not open")
+            raise LogUnavailable(f"{self._url} is not open")
         if self._session is not None and self._session.is_usable:
             return self._session
         self._drop()
-        if clock() < self._rests_until:
+        if clock() < self._reconnect_at:
             raise type(self._failure)(str(self._failure))
         try:
-            self._session = await Session.open(self._place, REQUEST_SECONDS)
+            self._session = await StoreSession.open(self._url, REQUEST_SECONDS)
             # The server may have been replaced or have crashed since the last session.
-            await self._session.ask(self._hello, REQUEST_SECONDS)
+            await self._session.query(self._init_sql, REQUEST_SECONDS)
         except BaseException as error:
             is_logged_in = self._session is not None
             self._drop()
             if isinstance(error, LogUnavailable) or (
                 isinstance(error, ConfigurationError) and not is_logged_in
             ):
-                self._rests_until, self._failure = clock() + REST_SECONDS, error
+                self._reconnect_at, self._failure = clock() + RECONNECT_DELAY_SECONDS, error
             raise
         return self._session
 
@@ -118,29 +123,27 @@ class Line:
         self._drop()
 
 
-class Database:
+class Acceptor:
     """One database of the log. A failed request returns None, and `failure` holds its error."""
 
-    def __init__(self, url: PostgreSQLPlace) -> None:
-        self.place = url
+    def __init__(self, url: PostgresURL) -> None:
+        self.url = url
         self.failure: Exception | None = None
-        self._statements = Statements(url.schema)
-        init_sql = self._statements.look()
-        self._writing, self._reading = Line(url, init_sql), Line(url, init_sql)
-        self._noted = float("-inf")
+        self._statements = AcceptorSQL(url.schema)
+        init_sql = self._statements.get_state()
+        self._writing, self._reading = SerialSession(url, init_sql), SerialSession(url, init_sql)
+        self._notes_sent_at = float("-inf")
 
     def close(self) -> None:
         self._writing.close()
         self._reading.close()
 
-    async def do(self, request: Request, primary: Database | None = None) -> Any:
+    async def execute(self, request: AcceptorRequest, primary: Acceptor | None = None) -> Any:
         """Execute a request. For `JoinBallot`, `primary` is the database to copy from."""
         try:
-            response = await self._do(request, primary)
-        except TryAgain:
-            self.failure = LogUnavailable(
-                f"{self.place}: repeated conflicts with concurrent writers"
-            )
+            response = await self._dispatch(request, primary)
+        except TransactionConflict:
+            self.failure = LogUnavailable(f"{self.url}: repeated conflicts with concurrent writers")
             return None
         except (LogUnavailable, ConfigurationError) as error:
             self.failure = error
@@ -148,183 +151,189 @@ class Database:
         self.failure = None
         return response
 
-    async def _do(self, request: Request, primary: Database | None) -> Any:
+    async def _dispatch(self, request: AcceptorRequest, primary: Acceptor | None) -> Any:
         sql = self._statements
         match request:
-            case Look():
-                *_, rows, notes = await self._ask(self._reading, sql.look())
-                return _state(rows, notes)
-            case Read():
+            case GetState():
+                *_, rows, notes = await self._query(self._reading, sql.get_state())
+                return _parse_state(rows, notes)
+            case PrimaryRead():
                 return await self._read(request)
-            case Confirm(ballot):
-                return _held(await self._ask(self._reading, sql.confirm(ballot)))
+            case ConfirmBallot(ballot):
+                return _parse_position(await self._query(self._reading, sql.confirm(ballot)))
             case Append():
                 return await self._append(request)
             case Accept():
-                return _held(await self._ask(self._writing, sql.accept(self._noting(request))))
-            case Join():
+                return _parse_position(
+                    await self._query(self._writing, sql.accept(self._throttle_notes(request)))
+                )
+            case JoinBallot():
                 assert primary is not None
                 return await self._join(request, primary)
-            case Found(members):
-                ((is_member,),) = (await self._ask(self._writing, sql.found(members)))[-1]
+            case Bootstrap(members):
+                ((is_member,),) = (await self._query(self._writing, sql.bootstrap(members)))[-1]
                 return is_member
-            case Believe(nonce):
-                return _state((await self._ask(self._writing, sql.believe(nonce)))[-1])
+            case RestoreVote(nonce):
+                return _parse_state((await self._query(self._writing, sql.restore_vote(nonce)))[-1])
             case Verify(held):
-                *_, rows, notes = await self._ask(self._writing, sql.verify(held))
-                return _state(rows, notes)
+                *_, rows, notes = await self._query(self._writing, sql.verify(held))
+                return _parse_state(rows, notes)
             case Promise(ballot):
-                return _state((await self._ask(self._writing, sql.promise(ballot)))[-1])
-            case Start():
-                return _state((await self._ask(self._writing, sql.start(request)))[-1])
-            case Open(ballot):
-                return _state((await self._ask(self._writing, sql.open(ballot)))[-1])
+                return _parse_state((await self._query(self._writing, sql.promise(ballot)))[-1])
+            case StartBallot():
+                return _parse_state((await self._query(self._writing, sql.start(request)))[-1])
+            case OpenBallot(ballot):
+                return _parse_state((await self._query(self._writing, sql.open(ballot)))[-1])
 
-    async def _ask(self, channel: Line, message: str) -> list[Rows]:
+    async def _query(self, channel: SerialSession, message: str) -> list[Rows]:
         async with channel.session() as session:
-            return await session.ask(message, _seconds(message))
+            return await session.query(message, _request_timeout(message))
 
-    def _noting(self, request: Any) -> Any:
+    def _throttle_notes(self, request: Any) -> Any:
         """Strip a request's notes so that they are sent at most twice a second.
 
         That is often enough, because any backup is older.
         """
         now = asyncio.get_running_loop().time()
-        if now - self._noted < NOTE_SECONDS:
+        if now - self._notes_sent_at < NOTE_INTERVAL_SECONDS:
             return msgspec.structs.replace(request, notes=())
-        self._noted = now
+        self._notes_sent_at = now
         return request
 
-    async def _read(self, read: Read) -> Seen | None:
-        access = touched(Conditional(then=read.work))
-        (rows,) = await self._ask(self._reading, self._statements.read(read.ballot, access))
-        last = next((row[3] for row in rows if row[0] == _PRIMARY), None)
+    async def _read(self, read: PrimaryRead) -> ReadResult | None:
+        access = collect_access_set(KVTransaction(then=read.work))
+        (rows,) = await self._query(self._reading, self._statements.read(read.ballot, access))
+        last = next((row[3] for row in rows if row[0] == _PRIMARY_ROW), None)
         if last is None:
             return None
-        snapshot = snapshot_of(access, [row for row in rows if row[0] != _PRIMARY])
-        return Seen(last, [snapshot.perform(txn, 0) for txn in read.work])
+        snapshot = build_snapshot(access, [row for row in rows if row[0] != _PRIMARY_ROW])
+        return ReadResult(last, [snapshot.perform(txn, 0) for txn in read.work])
 
-    async def _append(self, append: Append) -> Written | None:
-        txns: Sequence[Conditional] = append.work
-        append, sql = self._noting(append), self._statements
+    async def _append(self, append: Append) -> AppendResult | None:
+        txns: Sequence[KVTransaction] = append.work
+        append, sql = self._throttle_notes(append), self._statements
         if len(txns) == 1 and txns[0].compares:
-            puts = [put for put in txns[0].then if isinstance(put, Register)]
+            puts = [put for put in txns[0].then if isinstance(put, PutIfAbsent)]
             if puts and len(puts) == len(txns[0].then):
-                is_done, written = await self._register(append, txns[0].compares, puts)
+                is_done, written = await self._put_if_absent(append, txns[0].compares, puts)
                 if is_done:
                     return written
-        access = touched(Conditional(then=tuple(txns))) if txns else None
+        access = collect_access_set(KVTransaction(then=tuple(txns))) if txns else None
         async with self._writing.session() as session:
-            reserved, *rest = await session.ask(
+            reserved, *rest = await session.query(
                 sql.reserve(append, len(txns), access), REQUEST_SECONDS
             )
             if not reserved:
-                await session.ask("ROLLBACK", REQUEST_SECONDS)
+                await session.query("ROLLBACK", REQUEST_SECONDS)
                 return None
             ((last, trimmed),) = reserved
-            rows: list[Row] = []
-            results: list[Performed] = []
+            rows: list[EntryRow] = []
+            results: list[KVTransactionResult] = []
             if access is not None:
-                snapshot = snapshot_of(access, rest[0])
+                snapshot = build_snapshot(access, rest[0])
                 for slot, txn in enumerate(txns, last - len(txns) + 1):
                     snapshot.changed.clear()
                     results.append(snapshot.perform(txn, slot))
                     rows += [
-                        Row(key.hex(), slot, pair.created, pair.value.hex())
+                        EntryRow(key.hex(), slot, pair.created, pair.value.hex())
                         if pair is not None
-                        else Row(key.hex(), slot, slot, None)
+                        else EntryRow(key.hex(), slot, slot, None)
                         for key, pair in snapshot.changed.items()
                     ]
             message = sql.append(append, last - len(txns), rows)
-            above, *_ = await session.ask(message, _seconds(message))
-        return Written(append.known, last, trimmed, [*_rows(above), *rows], results)
+            above, *_ = await session.query(message, _request_timeout(message))
+        return AppendResult(append.known, last, trimmed, [*_parse_rows(above), *rows], results)
 
-    async def _register(
-        self, append: Append, compares: Sequence[Compare], puts: Sequence[Register]
-    ) -> tuple[bool, Written | None]:
+    async def _put_if_absent(
+        self, append: Append, compares: Sequence[Compare], puts: Sequence[PutIfAbsent]
+    ) -> tuple[bool, AppendResult | None]:
         """Try the fast path for write-once keys, and return (handled, result).
 
         `handled` is False if a comparison failed, so that the `otherwise` branch must run.
         """
         rows = [
-            New(put.key.hex(), put.value.hex(), put.beside.hex(), put.rest.hex() or None)
+            PutIfAbsentRow(
+                put.key.hex(), put.value.hex(), put.extra_key.hex(), put.extra_value.hex() or None
+            )
             for put in puts
         ]
-        message = self._statements.register(append, compares, rows)
-        reserved, inserted, above, *_ = await self._ask(self._writing, message)
+        message = self._statements.put_if_absent(append, compares, rows)
+        reserved, inserted, above, *_ = await self._query(self._writing, message)
         if not reserved:
             return True, None
         if not inserted:
             return False, None
         ((slot, trimmed),) = reserved
         keys = {key for _, key in inserted}
-        written = _rows(above)
+        written = _parse_rows(above)
         for put in rows:
             if put.key in keys:
-                written.append(Row(put.key, slot, slot, put.value))
-                if put.rest:
-                    written.append(Row(put.beside, slot, slot, put.rest))
-        created, existed = Performed(True, (Done(),)), Performed(False, ())
+                written.append(EntryRow(put.key, slot, slot, put.value))
+                if put.extra_value:
+                    written.append(EntryRow(put.extra_key, slot, slot, put.extra_value))
+        created, existed = KVTransactionResult(True, (PutResult(),)), KVTransactionResult(False, ())
         results = tuple(created if put.key in keys else existed for put in rows)
-        response = [Performed(True, results, slot)]
-        return True, Written(append.known, slot, trimmed, written, response)
+        response = [KVTransactionResult(True, results, slot)]
+        return True, AppendResult(append.known, slot, trimmed, written, response)
 
-    async def _join(self, join: Join, primary: Database) -> Held | None:
+    async def _join(self, join: JoinBallot, primary: Acceptor) -> LogPosition | None:
         """Copy the primary's current log, starting after the slots that both are known to have."""
         sql = self._statements
-        target = await Session.open(self.place, REQUEST_SECONDS)
+        target = await StoreSession.open(self.url, REQUEST_SECONDS)
         try:
-            target_state = _state(*(await target.ask(sql.lock(), REQUEST_SECONDS))[-2:])
-            source = await Session.open(primary.place, REQUEST_SECONDS)
+            target_state = _parse_state(*(await target.query(sql.lock(), REQUEST_SECONDS))[-2:])
+            source = await StoreSession.open(primary.url, REQUEST_SECONDS)
             try:
-                source_state = _state(
-                    (await source.ask(sql.primary(join.ballot), REQUEST_SECONDS))[-1]
+                source_state = _parse_state(
+                    (await source.query(sql.primary(join.ballot), REQUEST_SECONDS))[-1]
                 )
                 known = (
-                    joins_from(target_state, source_state)
+                    retained_slot(target_state, source_state)
                     if target_state and source_state
                     else None
                 )
                 if known is None or source_state is None:
                     return None
-                await target.ask(sql.drop(known), COPY_SECONDS)
+                await target.query(sql.drop(known), COPY_SECONDS)
                 slot, key = known + 1, ""
                 while True:
-                    (page,) = await source.ask(sql.page(slot, key), COPY_SECONDS)
-                    await target.ask(sql.insert(list(_rows(page))), COPY_SECONDS)
-                    if len(page) < PAGE:
+                    (page,) = await source.query(sql.page(slot, key), COPY_SECONDS)
+                    await target.query(sql.insert(list(_parse_rows(page))), COPY_SECONDS)
+                    if len(page) < COPY_PAGE_ROWS:
                         break
                     key, slot, *_ = page[-1]
             finally:
                 source.close()
-            return _held(await target.ask(sql.join(source_state, is_whole=not known), COPY_SECONDS))
+            return _parse_position(
+                await target.query(sql.join(source_state, is_whole=not known), COPY_SECONDS)
+            )
         finally:
             target.close()
 
     async def trim(self) -> bool:
         """Delete one batch of obsolete rows, and return whether more remain."""
-        *_, ((is_more,),) = await self._ask(self._writing, self._statements.trim())
+        *_, ((is_more,),) = await self._query(self._writing, self._statements.trim())
         return bool(is_more)
 
 
-_PRIMARY = -3
+_PRIMARY_ROW = -3
 
 
-def _seconds(message: str) -> float:
-    return REQUEST_SECONDS + len(message) / BYTES_A_SECOND
+def _request_timeout(message: str) -> float:
+    return REQUEST_SECONDS + len(message) / BYTES_PER_SECOND
 
 
-def _state(rows: Rows, notes: Rows = ()) -> State | None:
+def _parse_state(rows: Rows, notes: Rows = ()) -> AcceptorState | None:
     if not rows:
         return None
-    positions = {str(note[0]): Held(*note) for note in notes}
-    return msgspec.convert((*rows[0], positions), State)
+    positions = {str(note[0]): LogPosition(*note) for note in notes}
+    return msgspec.convert((*rows[0], positions), AcceptorState)
 
 
-def _held(results: list[Rows]) -> Held | None:
+def _parse_position(results: list[Rows]) -> LogPosition | None:
     rows = next((rows for rows in reversed(results) if rows and len(rows[0]) == 3), ())
-    return Held(*rows[0]) if rows else None
+    return LogPosition(*rows[0]) if rows else None
 
 
-def _rows(rows: Rows) -> list[Row]:
-    return [Row(*row) for row in rows]
+def _parse_rows(rows: Rows) -> list[EntryRow]:
+    return [EntryRow(*row) for row in rows]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.paxos.database import Database
+from syncpoint.coordinator.paxos.database import Acceptor
 from syncpoint.coordinator.paxos.proposer import Proposer
 
 _MISSING_TABLES = (psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName)
@@ -22,11 +22,11 @@ class MemberProblem(NamedTuple):
     fix: str
 
 
-def member_problems(proposer: Proposer, databases: Sequence[Database]) -> dict[int, MemberProblem]:
+def member_problems(proposer: Proposer, databases: Sequence[Acceptor]) -> dict[int, MemberProblem]:
     """Return the problems in the states that the proposer read last, by index in the URL."""
     problems = {}
     for index, database in enumerate(databases):
-        name, failure, state = database.place, database.failure, proposer.states.get(index)
+        name, failure, state = database.url, database.failure, proposer.states.get(index)
         if failure is not None and isinstance(failure.__cause__, _MISSING_TABLES):
             message = f"{name} is empty: it has no tables of the decision log, and does not vote"
             problems[index] = MemberProblem(message, _CREATE)

@@ -7,21 +7,21 @@ import re
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+from syncpoint.coordinator.postgresql.place import PostgresURL
 
 EXAMPLE = "paxos://log:password@db1.example,db2.example,db3.example/shop"
-COUNTS = (3, 5)
+VALID_DATABASE_COUNTS = (3, 5)
 
 _URL = re.compile(r"paxos://(?P<login>.*@)?(?P<hosts>[^@/?#]*)(?P<rest>[/?].*)?", re.DOTALL)
 
 
-class PaxosPlace(msgspec.Struct, frozen=True):
+class PaxosURL(msgspec.Struct, frozen=True):
     """The URLs of three or five databases that have the same login, database name and schema."""
 
-    databases: tuple[PostgreSQLPlace, ...]
+    databases: tuple[PostgresURL, ...]
 
     @classmethod
-    def parse(cls, url: str) -> PaxosPlace:
+    def parse(cls, url: str) -> PaxosURL:
         """Parse a `paxos://` URL.
 
         Raises `ConfigurationError` with the cause and the fix, never with the password.
@@ -38,7 +38,7 @@ class PaxosPlace(msgspec.Struct, frozen=True):
                 "first host"
             )
         hosts = [host.strip() for host in match["hosts"].split(",") if host.strip()]
-        if len(hosts) not in COUNTS:
+        if len(hosts) not in VALID_DATABASE_COUNTS:
             raise ConfigurationError(
                 f"a paxos: log needs three databases or five, and its URL names {len(hosts)}: "
                 f"{EXAMPLE}"
@@ -49,9 +49,7 @@ class PaxosPlace(msgspec.Struct, frozen=True):
                 f"the log's URL names {duplicate} twice: name each database once"
             )
         try:
-            urls = tuple(
-                PostgreSQLPlace.parse(f"postgresql://{login}{host}{rest}") for host in hosts
-            )
+            urls = tuple(PostgresURL.parse(f"postgresql://{login}{host}{rest}") for host in hosts)
         except ConfigurationError as error:
             message = str(error).partition(": expected something like ")[0]
             raise ConfigurationError(f"{message}, as in {EXAMPLE}") from None

@@ -7,29 +7,34 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.stores.operations import Conditional, Performed, Put, Register
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.stores.operations import (
+    KVTransaction,
+    KVTransactionResult,
+    Put,
+    PutIfAbsent,
+)
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 
-BYTES_MOST = 4 * 1024 * 1024
-STEPS_MOST = 200
+MAX_BATCH_BYTES = 4 * 1024 * 1024
+MAX_BATCH_TRANSACTIONS = 200
 
 
-class Queue:
+class TransactionBatcher:
     """Passes queued transactions to `perform` in batches. Each is evaluated separately."""
 
     def __init__(
-        self, perform: Callable[[Sequence[Conditional]], Awaitable[Sequence[Performed]]]
+        self, perform: Callable[[Sequence[KVTransaction]], Awaitable[Sequence[KVTransactionResult]]]
     ) -> None:
         self._perform = perform
-        self._waiting: deque[tuple[Conditional, asyncio.Future[Performed]]] = deque()
+        self._waiting: deque[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    async def submit(self, txn: Conditional) -> Performed:
+    async def submit(self, txn: KVTransaction) -> KVTransactionResult:
         """Queue a transaction and return its result. Raises `LogUnavailable` and `perform`'s
         errors.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[Performed] = loop.create_future()
+        future: asyncio.Future[KVTransactionResult] = loop.create_future()
         self._waiting.append((txn, future))
         if self._task is None:
             self._task = loop.create_task(self._run())
@@ -47,7 +52,7 @@ class Queue:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                batch = self._next()
+                batch = self._next_batch()
                 if not batch:
                     continue
                 try:
@@ -72,23 +77,23 @@ class Queue:
         finally:
             self._task = None
 
-    def _next(self) -> list[tuple[Conditional, asyncio.Future[Performed]]]:
+    def _next_batch(self) -> list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]]:
         """Remove the next batch from the queue.
 
         A transaction that both writes and reads a range runs alone, because the range would not
         reflect the earlier transactions of its batch.
         """
-        batch: list[tuple[Conditional, asyncio.Future[Performed]]] = []
+        batch: list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = []
         size = 0
-        while self._waiting and len(batch) < STEPS_MOST:
+        while self._waiting and len(batch) < MAX_BATCH_TRANSACTIONS:
             txn, future = self._waiting[0]
             if future.done():
                 self._waiting.popleft()
                 continue
-            access = touched(txn)
-            is_exclusive = access.writes and bool(access.shown)
-            size += _size(txn)
-            if batch and (is_exclusive or size > BYTES_MOST):
+            access = collect_access_set(txn)
+            is_exclusive = access.writes and bool(access.range_reads)
+            size += _estimate_bytes(txn)
+            if batch and (is_exclusive or size > MAX_BATCH_BYTES):
                 break
             batch.append(self._waiting.popleft())
             if is_exclusive:
@@ -96,15 +101,15 @@ class Queue:
         return batch
 
 
-def _size(txn: Conditional) -> int:
+def _estimate_bytes(txn: KVTransaction) -> int:
     """Estimate the number of bytes that a transaction may write."""
     total = 0
     for operation in (*txn.then, *txn.otherwise):
         match operation:
-            case Conditional():
-                total += _size(operation)
+            case KVTransaction():
+                total += _estimate_bytes(operation)
             case Put():
                 total += len(operation.value)
-            case Register():
-                total += len(operation.value) + len(operation.rest)
+            case PutIfAbsent():
+                total += len(operation.value) + len(operation.extra_value)
     return total

@@ -15,7 +15,7 @@ from typing import Any, Union
 import msgspec
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True):
+class LogPosition(msgspec.Struct, frozen=True, array_like=True):
     """A position in the log: the database `id` has the log of `ballot` up to slot `last`."""
 
     id: str
@@ -23,7 +23,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
     last: int
 
 
-class State(msgspec.Struct, frozen=True, array_like=True):
+class AcceptorState(msgspec.Struct, frozen=True, array_like=True):
     """The state that an acceptor database reports.
 
     Attributes:
@@ -52,10 +52,10 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     admits: frozenset[str]
     votes: bool
     nonce: str
-    notes: Mapping[str, Held] = {}
+    notes: Mapping[str, LogPosition] = {}
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EntryRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One write in a slot. Key and value are hexadecimal; a value of None is a tombstone."""
 
     key: str
@@ -64,7 +64,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: str | None
 
 
-class Written(msgspec.Struct, frozen=True):
+class AppendResult(msgspec.Struct, frozen=True):
     """The response to `Append`: the rows of the slots after `known` up to `last`.
 
     `trimmed` is the slot up to which the primary has purged tombstones. `result` is the result of
@@ -74,28 +74,28 @@ class Written(msgspec.Struct, frozen=True):
     known: int
     last: int
     trimmed: int
-    rows: Sequence[Row]
-    answer: Any = None
+    rows: Sequence[EntryRow]
+    result: Any = None
 
 
-class Seen(msgspec.Struct, frozen=True):
+class ReadResult(msgspec.Struct, frozen=True):
     """The response to `PrimaryRead`, taken when the primary's log ended at slot `last`."""
 
     last: int
-    answer: Any
+    result: Any
 
 
-class Look(msgspec.Struct, frozen=True):
+class GetState(msgspec.Struct, frozen=True):
     """Request the `AcceptorState`. The acceptor records any restart or restore that it detects."""
 
 
-class Found(msgspec.Struct, frozen=True):
+class Bootstrap(msgspec.Struct, frozen=True):
     """Initialize the members of a new log. The response is True if the log has these members."""
 
     members: frozenset[str]
 
 
-class Believe(msgspec.Struct, frozen=True):
+class RestoreVote(msgspec.Struct, frozen=True):
     """Vote again after the restart that generated `nonce`, because no data was lost."""
 
     nonce: str
@@ -107,7 +107,7 @@ class Verify(msgspec.Struct, frozen=True):
     The response is the `AcceptorState`.
     """
 
-    held: Held
+    position: LogPosition
 
 
 class Promise(msgspec.Struct, frozen=True):
@@ -116,7 +116,7 @@ class Promise(msgspec.Struct, frozen=True):
     ballot: int
 
 
-class Start(msgspec.Struct, frozen=True):
+class StartBallot(msgspec.Struct, frozen=True):
     """Become the primary of a promised ballot, keeping the log. The response is the state."""
 
     ballot: int
@@ -125,13 +125,13 @@ class Start(msgspec.Struct, frozen=True):
     admits: frozenset[str]
 
 
-class Open(msgspec.Struct, frozen=True):
+class OpenBallot(msgspec.Struct, frozen=True):
     """Complete a membership change: enough databases have joined, so only the new members count."""
 
     ballot: int
 
 
-class Join(msgspec.Struct, frozen=True):
+class JoinBallot(msgspec.Struct, frozen=True):
     """Copy the log of a ballot from its primary. The response is a `LogPosition`."""
 
     ballot: int
@@ -147,30 +147,41 @@ class Append(msgspec.Struct, frozen=True):
     ballot: int
     known: int
     work: Any
-    notes: Sequence[Held] = ()
+    notes: Sequence[LogPosition] = ()
 
 
 class Accept(msgspec.Struct, frozen=True):
     """Replicate rows that the primary has written. The response is a `LogPosition`."""
 
     ballot: int
-    written: Written
-    notes: Sequence[Held] = ()
+    written: AppendResult
+    notes: Sequence[LogPosition] = ()
 
 
-class Read(msgspec.Struct, frozen=True):
+class PrimaryRead(msgspec.Struct, frozen=True):
     """Execute read-only `work` at the primary. The response is a `ReadResult`."""
 
     ballot: int
     work: Any
 
 
-class Confirm(msgspec.Struct, frozen=True):
+class ConfirmBallot(msgspec.Struct, frozen=True):
     """Confirm that no later ballot was promised. The response is a `LogPosition`."""
 
     ballot: int
 
 
-Request = Union[  # noqa: UP007 - as in stores/operations.py
-    Look, Found, Believe, Verify, Promise, Start, Open, Join, Append, Accept, Read, Confirm
+AcceptorRequest = Union[  # noqa: UP007 - as in stores/operations.py
+    GetState,
+    Bootstrap,
+    RestoreVote,
+    Verify,
+    Promise,
+    StartBallot,
+    OpenBallot,
+    JoinBallot,
+    Append,
+    Accept,
+    PrimaryRead,
+    ConfirmBallot,
 ]

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from syncpoint.coordinator.paxos.requests import Held, State
+from syncpoint.coordinator.paxos.requests import AcceptorState, LogPosition
 
 
-def position(holder: Held | State) -> tuple[int, int]:
+def position(holder: LogPosition | AcceptorState) -> tuple[int, int]:
     """Return the ballot and last slot, by which logs are ordered."""
     return holder.ballot, holder.last
 
 
 def missing_position(
-    member: State, states: Collection[State], notes: Iterable[Held] = ()
-) -> Held | None:
+    member: AcceptorState, states: Collection[AcceptorState], notes: Iterable[LogPosition] = ()
+) -> LogPosition | None:
     """Return the highest position that `member` is known to have had, if it now shows less.
 
     Args:
@@ -31,7 +31,7 @@ def missing_position(
     known += [state.notes[member.id] for state in states if member.id in state.notes]
     if member.is_primary:  # it wrote every slot of its ballot before any other member did
         known += [
-            Held(member.id, state.ballot, state.last)
+            LogPosition(member.id, state.ballot, state.last)
             for state in states
             if state.ballot == member.ballot
         ]
@@ -39,7 +39,7 @@ def missing_position(
     return highest if highest and position(highest) > position(member) else None
 
 
-def is_marked_stale(member: State) -> bool:
+def is_marked_stale(member: AcceptorState) -> bool:
     """Return whether a `Verify` request has recorded in the member that it lost data."""
     note = member.notes.get(member.id)
     return note is not None and position(note) > position(member)

@@ -16,25 +16,25 @@ from typing import NamedTuple
 
 from syncpoint.coordinator.paxos.requests import (
     Accept,
+    AcceptorState,
     Append,
-    Held,
-    Row,
-    Start,
-    State,
+    EntryRow,
+    LogPosition,
+    StartBallot,
 )
 from syncpoint.coordinator.postgresql.statements import (
+    ASYNC_COMMIT,
     BEGIN,
     COMMIT,
-    LASTING,
-    PASSING,
-    bounded,
-    holds,
-    look,
-    quoted,
-    unnested,
+    DURABLE_COMMIT,
+    compare_sql,
+    idle_timeout_sql,
+    quote_identifier,
+    select_keys,
+    unnest_sql,
 )
 from syncpoint.coordinator.stores.operations import Compare
-from syncpoint.coordinator.stores.snapshot import Touched
+from syncpoint.coordinator.stores.snapshot import AccessSet
 
 _CREATE = """\
 CREATE SCHEMA IF NOT EXISTS {schema};
@@ -83,23 +83,23 @@ GRANT SELECT, INSERT, UPDATE, DELETE
 """
 
 
-def creation(schema: str, role: str = "") -> str:
+def create_tables_sql(schema: str, role: str = "") -> str:
     """Return the script that creates the tables of one database and grants `role` access."""
-    return _CREATE.format(schema=schema) + grants(schema, role)
+    return _CREATE.format(schema=schema) + grant_sql(schema, role)
 
 
-def grants(schema: str, role: str) -> str:
-    return _GRANT.format(schema=schema, role=quoted(role)) if role else ""
+def grant_sql(schema: str, role: str) -> str:
+    return _GRANT.format(schema=schema, role=quote_identifier(role)) if role else ""
 
 
 LOCK_SECONDS = 1
-TRIMMED_AT_ONCE = 2_000
+MAX_TRIM_SLOTS = 2_000
 """Slots per trim, which bounds how long it blocks writers."""
-TRIMMED_ROWS = 5_000
+MAX_TRIM_ROWS = 5_000
 """Rows after which trimming stops at the end of their slot: one slot can have a thousand."""
-KEPT = 100_000
+TOMBSTONE_RETENTION_SLOTS = 100_000
 """Tombstones are kept this long, so that a database that was down needs no full copy."""
-PAGE = 5_000
+COPY_PAGE_ROWS = 5_000
 """Rows per page when the log is copied."""
 COPY_IDLE_SECONDS = 20
 """Idle timeout during a copy, in which each of the two databases waits for the other."""
@@ -124,7 +124,7 @@ def _is_current(row: str) -> str:
     return f"({row}.home = {row}.tableoid AND split_part({row}.nonce, '@', 2) = {incarnation})"
 
 
-class Statements:
+class AcceptorSQL:
     """Builds the SQL scripts of an acceptor for one schema."""
 
     def __init__(self, schema: str) -> None:
@@ -134,8 +134,8 @@ class Statements:
         incarnation = _INCARNATION.format(table=f"'{schema}.since_crash'::regclass")
         self._new_nonce = f"gen_random_uuid()::text || '@' || {incarnation}"
         self._notes = f"SELECT id, ballot, last FROM {schema}.peer"
-        self._begin = f"{BEGIN}{LASTING}SET LOCAL lock_timeout = '{LOCK_SECONDS}s'; "
-        self._standing = (
+        self._begin = f"{BEGIN}{DURABLE_COMMIT}SET LOCAL lock_timeout = '{LOCK_SECONDS}s'; "
+        self._current_rows = (
             f"(SELECT key, value, created, slot AS modified FROM {schema}.entry AS entry "
             f"WHERE value IS NOT NULL AND slot = (SELECT max(newer.slot) FROM {schema}.entry "
             "AS newer WHERE newer.key = entry.key)) AS log"
@@ -147,7 +147,7 @@ class Statements:
 
     # Ballots.
 
-    def look(self) -> str:
+    def get_state(self) -> str:
         """Select the state and notes, after revoking the vote if the incarnation has changed."""
         return (
             f"INSERT INTO {self._schema}.since_crash AS former (votes, nonce, server, home) "
@@ -158,14 +158,14 @@ class Statements:
             f"{self._state}; {self._notes}"
         )
 
-    def found(self, members: Collection[str]) -> str:
-        table, member_array = f"{self._schema}.acceptor", _texts(members)
+    def bootstrap(self, members: Collection[str]) -> str:
+        table, member_array = f"{self._schema}.acceptor", _text_array(members)
         return (
             f"{self._begin}UPDATE {table} SET members = {member_array}, former = {member_array} "
             f"WHERE members = '{{}}'; SELECT members = {member_array} FROM {table}; {COMMIT}"
         )
 
-    def believe(self, nonce: str) -> str:
+    def restore_vote(self, nonce: str) -> str:
         return (
             f"{self._begin}WITH believed AS (UPDATE {self._schema}.since_crash SET votes = true "
             f"WHERE nonce = '{nonce}' AND {_is_current('since_crash')} RETURNING nonce) "
@@ -173,7 +173,7 @@ class Statements:
             f"{self._state} WHERE nonce = '{nonce}'; {COMMIT}"
         )
 
-    def verify(self, position: Held) -> str:
+    def verify(self, position: LogPosition) -> str:
         """Revoke the vote of a member whose log ends below `position`, and select its state."""
         return (
             f"{self._begin}WITH stale AS MATERIALIZED (SELECT id FROM {self._schema}.acceptor "
@@ -186,20 +186,20 @@ class Statements:
         )
 
     def promise(self, ballot: int) -> str:
-        return self._changed(f"promised = {ballot}", f"promised < {ballot}")
+        return self._update_acceptor(f"promised = {ballot}", f"promised < {ballot}")
 
-    def start(self, start: Start) -> str:
-        return self._changed(
-            f"ballot = {start.ballot}, is_primary = true, members = {_texts(start.members)}, "
-            f"former = {_texts(start.former)}, admits = {_texts(start.admits)}",
+    def start(self, start: StartBallot) -> str:
+        return self._update_acceptor(
+            f"ballot = {start.ballot}, is_primary = true, members = {_text_array(start.members)}, "
+            f"former = {_text_array(start.former)}, admits = {_text_array(start.admits)}",
             f"promised = {start.ballot}",
         )
 
     def open(self, ballot: int) -> str:
         is_primary = f"promised = {ballot} AND ballot = {ballot} AND is_primary"
-        return self._changed("former = members", is_primary)
+        return self._update_acceptor("former = members", is_primary)
 
-    def _changed(self, change: str, condition: str) -> str:
+    def _update_acceptor(self, change: str, condition: str) -> str:
         """Update the acceptor row and select the new state, if `condition` holds and it votes."""
         return (
             f"{self._begin}WITH changed AS (UPDATE {self._schema}.acceptor SET {change} "
@@ -209,54 +209,57 @@ class Statements:
 
     # The log.
 
-    def register(self, append: Append, compares: Sequence[Compare], rows: Sequence[New]) -> str:
+    def put_if_absent(
+        self, append: Append, compares: Sequence[Compare], rows: Sequence[PutIfAbsentRow]
+    ) -> str:
         """Insert write-once keys in one round trip. Nearly all writes are of this kind.
 
         The script has three results: the slot, unless this is not the primary; the slot with each
         inserted key, unless a comparison fails; and the other rows after slot `known`.
         """
         entry = f"{self._schema}.entry"
-        conditions = " AND ".join(holds(self._standing, compare) for compare in compares)
+        conditions = " AND ".join(compare_sql(self._current_rows, compare) for compare in compares)
         return (
-            f"{self._reserved(append, 1)}; "
+            f"{self._reserve_slots(append, 1)}; "
             f"WITH step AS MATERIALIZED (SELECT last AS slot FROM {self._schema}.acceptor "
             f"WHERE {self._may_append(append)} AND {conditions}), "
             "new AS MATERIALIZED (SELECT decode(key, 'hex') AS key, decode(value, 'hex') AS value, "
             "decode(beside, 'hex') AS beside, decode(rest, 'hex') AS rest "
-            f"FROM {unnested(rows)} AS new (key, value, beside, rest)), "
+            f"FROM {unnest_sql(rows)} AS new (key, value, beside, rest)), "
             f"made AS (INSERT INTO {entry} SELECT new.key, slot, slot, new.value FROM new, step "
             f"WHERE (SELECT former.value FROM {entry} AS former WHERE former.key = new.key "
             "ORDER BY former.slot DESC LIMIT 1) IS NULL RETURNING key), "
             f"beside AS (INSERT INTO {entry} SELECT beside, slot, slot, rest "
             "FROM new JOIN made USING (key), step WHERE rest IS NOT NULL) "
             "SELECT slot, encode(key, 'hex') FROM step LEFT JOIN made ON true; "
-            f"{self._above(append)} AND slot < (SELECT last FROM {self._schema}.acceptor); "
-            f"{self._note(append.notes)}{COMMIT}"
+            f"{self._select_unknown_rows(append)} AND slot < (SELECT last FROM "
+            f"{self._schema}.acceptor); "
+            f"{self._record_positions(append.notes)}{COMMIT}"
         )
 
-    def reserve(self, append: Append, count: int, access: Touched | None) -> str:
+    def reserve(self, append: Append, count: int, access: AccessSet | None) -> str:
         """Begin an append: lock the acceptor, reserve `count` slots and read the current rows."""
-        select = f"; {look(self._standing, access)}" if access else ""
-        return self._reserved(append, count, bounded()) + select
+        select = f"; {select_keys(self._current_rows, access)}" if access else ""
+        return self._reserve_slots(append, count, idle_timeout_sql()) + select
 
-    def _reserved(self, append: Append, count: int, bound: str = "") -> str:
+    def _reserve_slots(self, append: Append, count: int, bound: str = "") -> str:
         return (
             f"{self._begin}{bound}UPDATE {self._schema}.acceptor "
             f"SET last = last + {count}, chosen = greatest(chosen, {append.known}) "
             f"WHERE {self._may_append(append)} RETURNING last, trimmed"
         )
 
-    def _above(self, append: Append) -> str:
+    def _select_unknown_rows(self, append: Append) -> str:
         return (
             f"SELECT encode(key, 'hex'), slot, created, encode(value, 'hex') "
             f"FROM {self._schema}.entry WHERE slot > {append.known}"
         )
 
-    def append(self, append: Append, last: int, rows: Sequence[Row]) -> str:
+    def append(self, append: Append, last: int, rows: Sequence[EntryRow]) -> str:
         """Finish an append: select earlier rows after slot `known`, insert `rows` and commit."""
         return (
-            f"{self._above(append)} AND slot <= {last}; "
-            f"{self._insert(rows)}{self._note(append.notes)}{COMMIT}"
+            f"{self._select_unknown_rows(append)} AND slot <= {last}; "
+            f"{self._insert(rows)}{self._record_positions(append.notes)}{COMMIT}"
         )
 
     def accept(self, accept: Accept) -> str:
@@ -272,16 +275,17 @@ class Statements:
             f"{self._insert(written.rows, condition)}"
             f"UPDATE {self._schema}.acceptor SET last = greatest(last, {written.last}), "
             f"chosen = greatest(chosen, {written.known}), former = members "
-            f"WHERE {may_accept} RETURNING id, ballot, last; {self._note(accept.notes)}{COMMIT}"
+            f"WHERE {may_accept} RETURNING id, ballot, last; "
+            f"{self._record_positions(accept.notes)}{COMMIT}"
         )
 
-    def read(self, ballot: int, access: Touched) -> str:
+    def read(self, ballot: int, access: AccessSet) -> str:
         """Read in one statement, and so from one snapshot. Row -3 has the last slot."""
         primary = (
             f"(SELECT -3, NULL, NULL, last, 0 FROM {self._schema}.acceptor "
             f"WHERE {self._is_primary(ballot)})"
         )
-        select = look(self._standing, access)
+        select = select_keys(self._current_rows, access)
         return f"{select} UNION ALL {primary}" if select else primary
 
     def confirm(self, ballot: int) -> str:
@@ -299,17 +303,17 @@ class Statements:
             f"AND {self._votes}"
         )
 
-    def _insert(self, rows: Sequence[Row], condition: str = "") -> str:
+    def _insert(self, rows: Sequence[EntryRow], condition: str = "") -> str:
         if not rows:
             return ""
         columns = ((row.key, row.slot, row.created, row.value) for row in rows)
         return (
             f"INSERT INTO {self._schema}.entry SELECT decode(new.key, 'hex'), new.slot::bigint, "
             "new.created::bigint, decode(new.value, 'hex') "
-            f"FROM {unnested(columns)} AS new (key, slot, created, value){condition}; "
+            f"FROM {unnest_sql(columns)} AS new (key, slot, created, value){condition}; "
         )
 
-    def _note(self, notes: Iterable[Held]) -> str:
+    def _record_positions(self, notes: Iterable[LogPosition]) -> str:
         """Record the positions of other members, to detect later whether they have lost data."""
         rows = ", ".join(f"('{note.id}', {note.ballot}, {note.last})" for note in notes)
         if not rows:
@@ -324,14 +328,16 @@ class Statements:
     def lock(self) -> str:
         """Lock the joining database until the copy completes or fails, and select its state."""
         return (
-            f"{self._begin}{bounded(COPY_IDLE_SECONDS)}SELECT 1 FROM {self._schema}.acceptor "
+            f"{self._begin}{idle_timeout_sql(COPY_IDLE_SECONDS)}SELECT 1 FROM "
+            f"{self._schema}.acceptor "
             f"FOR UPDATE; {self._state}; {self._notes}"
         )
 
     def primary(self, ballot: int) -> str:
         """Open a snapshot of the primary's log to copy from, and select its state."""
         return (
-            f"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; {bounded(COPY_IDLE_SECONDS)}"
+            "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; "
+            f"{idle_timeout_sql(COPY_IDLE_SECONDS)}"
             f"{self._state} WHERE ballot = {ballot} AND is_primary AND {self._votes}"
         )
 
@@ -340,23 +346,23 @@ class Statements:
         return (
             f"SELECT encode(key, 'hex'), slot, created, encode(value, 'hex') "
             f"FROM {self._schema}.entry WHERE (slot, key) > ({slot}, decode('{key}', 'hex')) "
-            f"ORDER BY slot, key LIMIT {PAGE}"
+            f"ORDER BY slot, key LIMIT {COPY_PAGE_ROWS}"
         )
 
     def drop(self, known: int) -> str:
         return f"DELETE FROM {self._schema}.entry WHERE slot > {known}"
 
-    def insert(self, rows: Sequence[Row]) -> str:
+    def insert(self, rows: Sequence[EntryRow]) -> str:
         return self._insert(rows) or "SELECT 1"
 
-    def join(self, primary: State, *, is_whole: bool) -> str:
+    def join(self, primary: AcceptorState, *, is_whole: bool) -> str:
         """Finish a copy: adopt the primary's ballot and position, vote again, and commit."""
         trimmed = f", trimmed = {primary.trimmed}, swept = {primary.trimmed}" if is_whole else ""
         return (
             f"UPDATE {self._schema}.acceptor SET ballot = {primary.ballot}, "
             f"promised = {primary.ballot}, last = {primary.last}, is_primary = false, "
             f"chosen = least(greatest(chosen, {primary.chosen}), {primary.last}){trimmed}, "
-            f"members = {_texts(primary.members)}, former = {_texts(primary.former)} "
+            f"members = {_text_array(primary.members)}, former = {_text_array(primary.former)} "
             f"RETURNING id, ballot, last; "
             f"UPDATE {self._schema}.since_crash SET votes = true; {COMMIT}"
         )
@@ -370,10 +376,10 @@ class Statements:
         """
         entry = f"{self._schema}.entry"
         return (
-            f"{BEGIN}{PASSING}SELECT 1 FROM {self._schema}.acceptor FOR UPDATE; "
-            f"WITH part AS MATERIALIZED (SELECT swept, least(chosen, swept + {TRIMMED_AT_ONCE}, "
+            f"{BEGIN}{ASYNC_COMMIT}SELECT 1 FROM {self._schema}.acceptor FOR UPDATE; "
+            f"WITH part AS MATERIALIZED (SELECT swept, least(chosen, swept + {MAX_TRIM_SLOTS}, "
             f"(SELECT slot FROM {entry} WHERE slot > swept ORDER BY slot "
-            f"OFFSET {TRIMMED_ROWS} LIMIT 1)) "
+            f"OFFSET {MAX_TRIM_ROWS} LIMIT 1)) "
             f"AS until FROM {self._schema}.acceptor), "
             f"newest AS (SELECT key, max(slot) AS slot FROM {entry}, part "
             "WHERE slot > swept AND slot <= until GROUP BY key), "
@@ -383,23 +389,23 @@ class Statements:
             f"FROM newest, LATERAL (SELECT ctid AS place FROM {entry} WHERE key = newest.key "
             "AND slot < newest.slot OFFSET 0) AS former))), "
             f"deleted AS (DELETE FROM {entry} WHERE value IS NULL "
-            f"AND slot > (SELECT swept FROM part) - {KEPT} "
-            f"AND slot <= (SELECT until FROM part) - {KEPT} RETURNING slot) "
+            f"AND slot > (SELECT swept FROM part) - {TOMBSTONE_RETENTION_SLOTS} "
+            f"AND slot <= (SELECT until FROM part) - {TOMBSTONE_RETENTION_SLOTS} RETURNING slot) "
             f"UPDATE {self._schema}.acceptor SET swept = until, "
             "trimmed = greatest(trimmed, (SELECT max(slot) FROM deleted)) FROM part "
             f"RETURNING acceptor.swept < chosen; {COMMIT}"
         )
 
 
-class New(NamedTuple):
+class PutIfAbsentRow(NamedTuple):
     """The keys and values of a `PutIfAbsent`, in hexadecimal."""
 
     key: str
     value: str
-    beside: str
-    rest: str | None
+    extra_key: str
+    extra_value: str | None
 
 
-def _texts(values: Collection[str]) -> str:
+def _text_array(values: Collection[str]) -> str:
     quoted_values = (f"'{value}'" for value in sorted(values))
     return f"ARRAY[{', '.join(quoted_values)}]::text[]"

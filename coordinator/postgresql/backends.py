@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-LINGERING_MAX = 1
+MAX_LINGERING = 1
 """A group with more abandoned backends than this gets no new session."""
 OVERDUE_SECONDS = 1.0
 """Added to the timeout of another process's request before it counts as abandoned."""
@@ -85,7 +85,7 @@ def find_abandoned(
     return terminable, lingering
 
 
-def termination(backends: Iterable[Backend]) -> str:
+def terminate_sql(backends: Iterable[Backend]) -> str:
     """Return a statement that terminates these backends unless they have begun another request."""
     listed = ", ".join(f"({backend.pid}, '{backend.query_start}')" for backend in backends)
     return (

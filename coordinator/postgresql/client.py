@@ -15,38 +15,48 @@ import os
 from collections.abc import Awaitable, Callable
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.model import Home
-from syncpoint.coordinator.postgresql.continuity import Continuity, RecordKeys, ServerState
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import LockTimeout, Rows, Session, TryAgain
+from syncpoint.coordinator.model import LogLocation
+from syncpoint.coordinator.postgresql.continuity import ContinuityChecker, RecordKeys, ServerState
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import (
+    Rows,
+    StoreLockTimeout,
+    StoreSession,
+    TransactionConflict,
+)
 from syncpoint.coordinator.postgresql.statements import (
     BEGIN,
     COMMIT,
-    LIFE,
+    INCARNATION,
     LOCK_TIMEOUT_MS,
-    RECORD,
+    RECORD_FUNCTION,
     SYNCHRONOUS,
-    Statements,
-    creation,
+    StoreSQL,
+    create_tables_sql,
 )
-from syncpoint.coordinator.stores.base import ANSWER_SECONDS, Limits
+from syncpoint.coordinator.stores.base import REQUEST_SECONDS, StoreLimits
 from syncpoint.coordinator.stores.operations import (
-    Conditional,
-    Deleted,
-    Found,
-    Pair,
-    Performed,
-    Register,
-    Written,
+    DeleteResult,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    KVTransactionResult,
+    PutIfAbsent,
+    PutResult,
 )
 from syncpoint.coordinator.stores.retrying import KeysLocked, RetryingStore, check_not_forked
-from syncpoint.coordinator.stores.snapshot import Snapshot, Touched, deleted, touched
+from syncpoint.coordinator.stores.snapshot import (
+    AccessSet,
+    KVSnapshot,
+    collect_access_set,
+    match_conditional_deletes,
+)
 
-SESSIONS_MOST = 4
+MAX_SESSIONS = 4
 IDLE_SECONDS = 30.0
 """Idle sessions are closed after this time, because other clients may be waiting at a pooler."""
 
-FindRestore = Callable[[Session, ServerState, float], Awaitable[str]]
+FindRestore = Callable[[StoreSession, ServerState, float], Awaitable[str]]
 """Returns evidence that the session's server was restored, or an empty string; takes a timeout."""
 
 
@@ -54,7 +64,7 @@ class _GuardFailed(Exception):
     """The server must be identified again. The transaction has written nothing."""
 
 
-class PostgreSQL(RetryingStore):
+class PostgresStore(RetryingStore):
     """A `KeyValueStore` in a PostgreSQL database.
 
     Args:
@@ -67,34 +77,34 @@ class PostgreSQL(RetryingStore):
         find_restore: Called before a restarted or replaced server receives any request.
     """
 
-    limits = Limits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
+    limits = StoreLimits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
     """PostgreSQL's own limits are far higher; these keep transactions short."""
 
     def __init__(
         self,
-        url: PostgreSQLPlace,
+        url: PostgresURL,
         *,
-        lasting: bool = True,
+        durable: bool = True,
         request_seconds: float | None = None,
         records: RecordKeys | None = None,
-        continuity: Continuity | None = None,
+        continuity: ContinuityChecker | None = None,
         find_restore: FindRestore | None = None,
     ) -> None:
         super().__init__(request_seconds)
-        self.place = url
-        self.statements = Statements(url.schema, lasting=lasting)
-        self.continuity = continuity or Continuity(url, records)
-        self._lasting = lasting
+        self.url = url
+        self.statements = StoreSQL(url.schema, durable=durable)
+        self.continuity = continuity or ContinuityChecker(url, records)
+        self._durable = durable
         self._find_restore = find_restore
-        self._idle: list[Session] = []
-        self._turns = asyncio.Semaphore(SESSIONS_MOST)
+        self._idle: list[StoreSession] = []
+        self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
         self._is_open = False
         self._process = 0
 
     async def open(self) -> None:
         await self.close()
         self._process, self._is_open = os.getpid(), True
-        await self._open_by(self._look, ANSWER_SECONDS)
+        await self._open_with_retry(self._check_connection, REQUEST_SECONDS)
 
     async def close(self) -> None:
         self._is_open = False
@@ -109,123 +119,132 @@ class PostgreSQL(RetryingStore):
         assert self.continuity.server is not None
         return self.continuity.server
 
-    def _goes_on(self) -> bool:
+    def _should_retry(self) -> bool:
         return self._is_open
 
-    async def _attempt(self, txn: Conditional, seconds: float) -> Performed:
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         deadline = asyncio.get_running_loop().time() + seconds
-        async with self._turns:
-            session = await self._session(seconds)
+        async with self._session_slots:
+            session = await self._acquire_session(seconds)
             while True:
                 remaining = deadline - asyncio.get_running_loop().time()
                 try:
-                    result = await self._do_guarded(session, txn, max(remaining, 0.001))
-                except LockTimeout:
-                    self._give_back(session)
+                    result = await self._execute_guarded(session, txn, max(remaining, 0.001))
+                except StoreLockTimeout:
+                    self._release_session(session)
                     raise KeysLocked(
-                        f"{self.place} gave no answer within {LOCK_TIMEOUT_MS} ms: another "
+                        f"{self.url} gave no answer within {LOCK_TIMEOUT_MS} ms: another "
                         "transaction has locked the log's table or a key in it; see pg_locks"
                     ) from None
-                except TryAgain:
+                except TransactionConflict:
                     if remaining <= 0:
-                        self._give_back(session)
+                        self._release_session(session)
                         raise LogUnavailable(
-                            f"{self.place}: repeated conflicts with concurrent writers"
+                            f"{self.url}: repeated conflicts with concurrent writers"
                         ) from None
                 except BaseException:
                     session.is_usable = False  # its transaction may still be open
-                    self._give_back(session)
+                    self._release_session(session)
                     raise
                 else:
-                    self._give_back(session)
+                    self._release_session(session)
                     return result
 
-    async def _do_guarded(self, session: Session, txn: Conditional, seconds: float) -> Performed:
+    async def _execute_guarded(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult:
         try:
-            return await self._do(session, txn, seconds)
+            return await self._execute(session, txn, seconds)
         except _GuardFailed:
-            await self._recognise(session, seconds)
-            raise TryAgain from None
+            await self._identify_server(session, seconds)
+            raise TransactionConflict from None
 
-    async def _do(self, session: Session, txn: Conditional, seconds: float) -> Performed:
+    async def _execute(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult:
         if (
             txn.compares
             and txn.then
-            and all(isinstance(operation, Register) for operation in txn.then)
+            and all(isinstance(operation, PutIfAbsent) for operation in txn.then)
         ):
-            result = await self._register(session, txn, seconds)
+            result = await self._put_if_absent(session, txn, seconds)
             if result is not None:
                 return result
-        deletions = deleted(txn)
+        deletions = match_conditional_deletes(txn)
         if deletions:
             message = self.statements.delete(txn.compares, deletions, self.continuity.guard())
             results, _ = await self._commit(session, message, self._epilogue(), seconds)
             if results[-1] == [(len(deletions),)]:
-                return Performed(True, (Performed(True, (Deleted(1),)),) * len(deletions))
-        access = touched(txn)
+                return KVTransactionResult(
+                    True, (KVTransactionResult(True, (DeleteResult(1),)),) * len(deletions)
+                )
+        access = collect_access_set(txn)
         if access.writes:
             return await self._write(session, txn, access, seconds)
-        message = self.statements.look(access, self.continuity.guard())
+        message = self.statements.begin_read(access, self.continuity.guard())
         results, _ = await self._commit(session, message, self._epilogue(), seconds)
         *_, ((is_same_server,),), rows = results
         if not is_same_server:
             raise _GuardFailed
-        snapshot = snapshot_of(access, rows)
-        if self._lasting:
+        snapshot = build_snapshot(access, rows)
+        if self._durable:
             self.continuity.note_read(snapshot.pairs.values())
         return snapshot.perform(txn, 0)
 
     async def _write(
-        self, session: Session, txn: Conditional, access: Touched, seconds: float
-    ) -> Performed:
+        self, session: StoreSession, txn: KVTransaction, access: AccessSet, seconds: float
+    ) -> KVTransactionResult:
         # The epilogue must match the guard, though another request may accept a server meanwhile.
-        message, epilogue = self.statements.hold(access, self.continuity.guard()), self._epilogue()
-        *_, ((is_same_server, revision),), rows = await session.ask(message, seconds)
+        message, epilogue = (
+            self.statements.begin_write(access, self.continuity.guard()),
+            self._epilogue(),
+        )
+        *_, ((is_same_server, revision),), rows = await session.query(message, seconds)
         if not is_same_server:
-            await session.ask("ROLLBACK", seconds)
+            await session.query("ROLLBACK", seconds)
             raise _GuardFailed
-        snapshot = snapshot_of(access, rows)
+        snapshot = build_snapshot(access, rows)
         previous = dict(snapshot.pairs)
         result = snapshot.perform(txn, revision)
-        message = self.statements.change(snapshot.changed, previous)
+        message = self.statements.apply_changes(snapshot.changed, previous)
         _, wal_position = await self._commit(session, message, epilogue, seconds)
-        if self._lasting and message:  # a commit without changes is not flushed
+        if self._durable and message:  # a commit without changes is not flushed
             stored = (key for key, pair in snapshot.changed.items() if pair and key not in previous)
             self.continuity.note_write(revision, wal_position, stored)
         return result
 
-    async def _register(
-        self, session: Session, txn: Conditional, seconds: float
-    ) -> Performed | None:
+    async def _put_if_absent(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult | None:
         """Insert write-once keys. Return None if a comparison fails, so `otherwise` must run."""
-        puts = [operation for operation in txn.then if isinstance(operation, Register)]
-        message = self.statements.register(txn.compares, puts, self.continuity.guard())
+        puts = [operation for operation in txn.then if isinstance(operation, PutIfAbsent)]
+        message = self.statements.put_if_absent(txn.compares, puts, self.continuity.guard())
         (*_, rows), wal_position = await self._commit(session, message, self._epilogue(), seconds)
         if not rows:
             return None
         revision = rows[0][0]
         inserted = {bytes.fromhex(key) for _, key in rows if key is not None}
-        if self._lasting and inserted:
+        if self._durable and inserted:
             self.continuity.note_write(revision, wal_position, inserted)
-        created = Performed(True, (Written(),))
-        existed = Performed(False, ())
-        return Performed(
+        created = KVTransactionResult(True, (PutResult(),))
+        existed = KVTransactionResult(False, ())
+        return KVTransactionResult(
             True,
             tuple(created if operation.key in inserted else existed for operation in puts),
             revision,
         )
 
     def _epilogue(self) -> str:
-        return self.continuity.epilogue() if self._lasting else f"SELECT 0; {COMMIT}"
+        return self.continuity.epilogue() if self._durable else f"SELECT 0; {COMMIT}"
 
     async def _commit(
-        self, session: Session, message: str, epilogue: str, seconds: float
+        self, session: StoreSession, message: str, epilogue: str, seconds: float
     ) -> tuple[list[Rows], int]:
         """Send `message` and commit. Return its results and the WAL position before the commit."""
         try:
-            *results, ((wal_position, *_),) = await session.ask(message + epilogue, seconds)
+            *results, ((wal_position, *_),) = await session.query(message + epilogue, seconds)
         except LogUnavailable as error:
-            if type(error) is LogUnavailable and self._lasting and self.continuity.synchronous:
+            if type(error) is LogUnavailable and self._durable and self.continuity.synchronous:
                 hint = "reads and writes need its synchronous standby: see pg_stat_replication"
                 raise LogUnavailable(f"{error} ({hint})") from error
             raise
@@ -233,21 +252,23 @@ class PostgreSQL(RetryingStore):
 
     # Sessions.
 
-    async def _session(self, seconds: float) -> Session:
+    async def _acquire_session(self, seconds: float) -> StoreSession:
         check_not_forked(self._process, "the log's client")
         if not self._is_open:
-            raise LogUnavailable(f"{self.place} is not open")
+            raise LogUnavailable(f"{self.url} is not open")
         if self._idle:
             return self._idle.pop()
-        session = await Session.open(self.place, seconds, "log" if self._lasting else "heartbeats")
+        session = await StoreSession.open(
+            self.url, seconds, "log" if self._durable else "heartbeats"
+        )
         try:
-            await self._recognise(session, seconds)
+            await self._identify_server(session, seconds)
         except BaseException:
             session.close()
             raise
         return session
 
-    def _give_back(self, session: Session) -> None:
+    def _release_session(self, session: StoreSession) -> None:
         """Return a usable session to the pool, and close the oldest one if it has been idle too
         long.
         """
@@ -260,25 +281,25 @@ class PostgreSQL(RetryingStore):
         if self._idle and now - self._idle[0].used_at > IDLE_SECONDS:
             self._idle.pop(0).close()
 
-    async def _look(self, seconds: float) -> None:
-        async with self._turns:
-            self._give_back(await self._session(seconds))
+    async def _check_connection(self, seconds: float) -> None:
+        async with self._session_slots:
+            self._release_session(await self._acquire_session(seconds))
 
-    async def _recognise(self, session: Session, seconds: float) -> None:
+    async def _identify_server(self, session: StoreSession, seconds: float) -> None:
         """Identify the server, and reject it if it lacks writes that this process has seen."""
-        state = await state_of(session, self.place, seconds)
+        state = await query_server_state(session, self.url, seconds)
         known, restore = self.continuity.server, ""
         if known is None:
-            await _make_tables(session, self.place, seconds)
+            await _ensure_tables(session, self.url, seconds)
         elif self._find_restore is not None and state.home != known.home:
             restore = await self._find_restore(session, state, seconds)
         query = (
-            f"SELECT {LIFE}, {SYNCHRONOUS}, {_MAY_READ_WAL}, {_MAY_EMIT_MESSAGE}, "
+            f"SELECT {INCARNATION}, {SYNCHRONOUS}, {_MAY_READ_WAL}, {_MAY_EMIT_MESSAGE}, "
             f"{self.continuity.completeness()}"
         )
-        ((row,),) = await session.ask(query, seconds)
+        ((row,),) = await session.query(query, seconds)
         incarnation, synchronous, may_read_wal, may_emit_message, complete = row
-        _check_same_postmaster(self.place, state.home.life, incarnation)
+        _check_same_postmaster(self.url, state.home.life, incarnation)
         self.continuity.accept(
             state,
             loss=restore or ("" if complete else "writes that it had acknowledged are missing"),
@@ -288,28 +309,30 @@ class PostgreSQL(RetryingStore):
         )
 
 
-def _check_same_postmaster(url: PostgreSQLPlace, expected: int, incarnation: int) -> None:
+def _check_same_postmaster(url: PostgresURL, expected: int, incarnation: int) -> None:
     """A pooler may send the queries that identify a server to different servers."""
     if incarnation != expected:
         raise LogUnavailable(f"{url} switched to another server while it was being identified")
 
 
-async def state_of(session: Session, url: PostgreSQLPlace, seconds: float) -> ServerState:
+async def query_server_state(
+    session: StoreSession, url: PostgresURL, seconds: float
+) -> ServerState:
     """Return the server's identity.
 
     Raises `ConfigurationError` or `LogUnavailable` if the server cannot hold a log.
     """
-    ((row,),) = await session.ask(_STATE, seconds)
+    ((row,),) = await session.query(_STATE, seconds)
     system, in_recovery, version, database, incarnation = row
     if in_recovery:
         raise LogUnavailable(
             f"{url} is a standby, and takes no decisions: name the primary in the log's URL, or "
             "all hosts"
         )
-    if version < _VERSION_LEAST:
+    if version < _MIN_VERSION:
         raise ConfigurationError(f"{url} is PostgreSQL {version // 10000}: a log needs 13 or later")
     try:
-        (((timeline, timeline_incarnation),),) = await session.ask(_TIMELINE, seconds)
+        (((timeline, timeline_incarnation),),) = await session.query(_TIMELINE, seconds)
     except (LogUnavailable, ConfigurationError):
         timeline = 0  # Amazon Aurora has none
     else:
@@ -320,21 +343,22 @@ async def state_of(session: Session, url: PostgreSQLPlace, seconds: float) -> Se
         f"AND has_table_privilege('{table}', 'SELECT') "
         f"AND has_table_privilege('{table}', 'INSERT') "
         f"AND has_sequence_privilege('{url.schema}.revision', 'USAGE') "
-        f"AND EXISTS (SELECT FROM pg_proc WHERE proname = '{RECORD}' "
+        f"AND EXISTS (SELECT FROM pg_proc WHERE proname = '{RECORD_FUNCTION}' "
         f"AND pronamespace = '{url.schema}'::regnamespace "
         "AND has_function_privilege(pg_proc.oid, 'EXECUTE'))"
     )
-    location = Home(f"postgresql:{system}:{database}", incarnation, may_write, table)
+    location = LogLocation(f"postgresql:{system}:{database}", incarnation, may_write, table)
     return ServerState(system, timeline, version, url.lossless, location)
 
 
-_VERSION_LEAST = 130000
+_MIN_VERSION = 130000
 _STATE = (
     "SELECT (SELECT system_identifier FROM pg_control_system()), pg_is_in_recovery(), "
-    f"current_setting('server_version_num')::int, current_database(), {LIFE}"
+    f"current_setting('server_version_num')::int, current_database(), {INCARNATION}"
 )
 _TIMELINE = (
-    f"SELECT ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int, {LIFE}"
+    "SELECT ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int, "
+    f"{INCARNATION}"
 )
 _MAY_READ_WAL = "has_function_privilege('pg_catalog.pg_current_wal_insert_lsn()', 'EXECUTE')"
 # By name, because PostgreSQL 17 changed the signature.
@@ -344,33 +368,35 @@ _MAY_EMIT_MESSAGE = (
 )
 
 
-async def find_table(
-    session: Session, url: PostgreSQLPlace, seconds: float, name: str = "log"
+async def table_exists(
+    session: StoreSession, url: PostgresURL, seconds: float, name: str = "log"
 ) -> bool:
     """Return whether the log's schema has a table with this name."""
-    (((table,),),) = await session.ask(f"SELECT to_regclass('{url.schema}.{name}')", seconds)
+    (((table,),),) = await session.query(f"SELECT to_regclass('{url.schema}.{name}')", seconds)
     return table is not None
 
 
-async def check_ours(
-    session: Session, url: PostgreSQLPlace, seconds: float, name: str, companion: str
+async def check_log_table(
+    session: StoreSession, url: PostgresURL, seconds: float, name: str, companion: str
 ) -> None:
     """Raise `ConfigurationError` if table `name` lacks its `companion`, and so is not the log's."""
-    if not await find_table(session, url, seconds, companion):
+    if not await table_exists(session, url, seconds, companion):
         raise ConfigurationError(
             f"{url} has an unrelated table {url.schema}.{name}: name another schema in the "
             "log's URL, such as ?schema=syncpoint_log"
         )
 
 
-async def create(session: Session, url: PostgreSQLPlace, script: str, seconds: float) -> None:
+async def run_create_script(
+    session: StoreSession, url: PostgresURL, script: str, seconds: float
+) -> None:
     """Run a script that creates missing tables. An advisory lock serializes concurrent callers.
 
     Raises `ConfigurationError` if the role lacks the privileges.
     """
     lock = "SELECT pg_advisory_xact_lock(hashtext('syncpoint log create'))"
     try:
-        await session.ask(f"{BEGIN}{lock}; {script} COMMIT", seconds)
+        await session.query(f"{BEGIN}{lock}; {script} COMMIT", seconds)
     except ConfigurationError as error:
         raise ConfigurationError(
             f"{url} has no decision log yet, and this role may not create one: as a privileged "
@@ -378,35 +404,35 @@ async def create(session: Session, url: PostgreSQLPlace, script: str, seconds: f
         ) from error
 
 
-async def _make_tables(session: Session, url: PostgreSQLPlace, seconds: float) -> None:
+async def _ensure_tables(session: StoreSession, url: PostgresURL, seconds: float) -> None:
     """Create the log's tables unless they exist."""
-    if await find_table(session, url, seconds):
-        await check_ours(session, url, seconds, "log", "revision")
+    if await table_exists(session, url, seconds):
+        await check_log_table(session, url, seconds, "log", "revision")
     else:
-        await create(session, url, creation(url.schema), seconds)
+        await run_create_script(session, url, create_tables_sql(url.schema), seconds)
 
 
-def snapshot_of(access: Touched, rows: Rows) -> Snapshot:
+def build_snapshot(access: AccessSet, rows: Rows) -> KVSnapshot:
     """Build a snapshot from the rows that the query of `sql.select_keys` returned."""
-    pairs: dict[bytes, Pair] = {}
-    range_rows: dict[int, list[Pair]] = {}
+    pairs: dict[bytes, KeyValue] = {}
+    range_rows: dict[int, list[KeyValue]] = {}
     counts: dict[int, int] = {}
     for number, key, value, created, modified in rows:
         if key is None:
             counts[number] = created
             continue
-        pair = Pair(bytes.fromhex(key), bytes.fromhex(value), created, modified, 1)
+        pair = KeyValue(bytes.fromhex(key), bytes.fromhex(value), created, modified, 1)
         if number >= 0:
             range_rows.setdefault(number, []).append(pair)
         elif number == -1 or pair.key not in pairs:
             pairs[pair.key] = pair
     range_results = {}
-    for number, get in enumerate(access.shown):
+    for number, get in enumerate(access.range_reads):
         if get.count_only:
-            range_results[get] = Found((), counts.get(number, 0), False)
+            range_results[get] = GetResult((), counts.get(number, 0), False)
             continue
         listed = range_rows.get(number, [])
         more = bool(get.limit) and len(listed) > get.limit
         page = tuple(sorted(listed, key=lambda pair: pair.key)[: get.limit or None])
-        range_results[get] = Found(page, len(page), more)
-    return Snapshot(pairs, range_results)
+        range_results[get] = GetResult(page, len(page), more)
+    return KVSnapshot(pairs, range_results)

@@ -14,18 +14,23 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.model import Home
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+from syncpoint.coordinator.model import LogLocation
+from syncpoint.coordinator.postgresql.place import PostgresURL
 from syncpoint.coordinator.postgresql.statements import (
     COMMIT,
     EMIT_MESSAGE,
-    LIFE,
+    INCARNATION,
     SYNCHRONOUS,
     WAL_POSITION,
-    holds,
+    compare_sql,
     key_share_lock,
 )
-from syncpoint.coordinator.stores.operations import Compare, Pair, Relation, Target
+from syncpoint.coordinator.stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    KeyValue,
+)
 
 
 class ServerState(msgspec.Struct, frozen=True):
@@ -38,7 +43,7 @@ class ServerState(msgspec.Struct, frozen=True):
     timeline: int
     version: int
     lossless: bool
-    home: Home
+    home: LogLocation
 
     @property
     def surplus(self) -> int:
@@ -60,7 +65,7 @@ class RecordKeys(msgspec.Struct, frozen=True):
     horizon: bytes
 
 
-class Continuity:
+class ContinuityChecker:
     """The server that a process has identified, and the durable writes that it must contain.
 
     Heartbeats are never counted: a crash or a lossless failover may lose them. They also advance
@@ -73,21 +78,21 @@ class Continuity:
             reason.
     """
 
-    def __init__(self, url: PostgreSQLPlace, records: RecordKeys | None = None) -> None:
+    def __init__(self, url: PostgresURL, records: RecordKeys | None = None) -> None:
         self.server: ServerState | None = None
         self.synchronous = False
         self.on_restore: Callable[[ServerState, str], None] | None = None
-        self._place = url
+        self._url = url
         self._records = records
         self._revision = 0
         self._wal_position = 0
         self._record = b""
         self._has_wal_position = False
         self._confirmation = EMIT_MESSAGE
-        self._rejected: dict[Home, str] = {}
+        self._rejected: dict[LogLocation, str] = {}
 
     @property
-    def home(self) -> Home | None:
+    def home(self) -> LogLocation | None:
         """The database of the accepted server, or None if it has been rejected since."""
         if self.server is None or self.server.home in self._rejected:
             return None
@@ -99,20 +104,22 @@ class Continuity:
         if location is None:
             return "false"
         standbys = SYNCHRONOUS if self.synchronous else f"NOT {SYNCHRONOUS}"
-        return f"{LIFE} = {location.life} AND {standbys} AND {self.completeness()}"
+        return f"{INCARNATION} = {location.life} AND {standbys} AND {self.completeness()}"
 
     def completeness(self) -> str:
         """Return an SQL condition: the server has every durable write that was noted."""
-        schema = self._place.schema
+        schema = self._url.schema
         conditions = [f"(SELECT last_value FROM {schema}.revision) >= {self._revision}"]
         if self._wal_position:
             conditions.append(f"{WAL_POSITION} >= {self._wal_position}")
         if self._record and self._records is not None:
             transaction = self._record.removeprefix(self._records.prefix)
-            exists = Compare(self._record, Target.CREATED, Relation.GREATER, 0)
-            expired = Compare(self._records.horizon, Target.VALUE, Relation.GREATER, transaction)
+            exists = Compare(self._record, CompareTarget.CREATED, CompareOperator.GREATER, 0)
+            expired = Compare(
+                self._records.horizon, CompareTarget.VALUE, CompareOperator.GREATER, transaction
+            )
             table = f"{schema}.log"
-            conditions.append(f"({holds(table, exists)} OR {holds(table, expired)})")
+            conditions.append(f"({compare_sql(table, exists)} OR {compare_sql(table, expired)})")
         return " AND ".join(conditions)
 
     def epilogue(self) -> str:
@@ -131,7 +138,7 @@ class Continuity:
         self._wal_position = max(self._wal_position, wal_position)
         self.note_records(keys)
 
-    def note_read(self, pairs: Iterable[Pair]) -> None:
+    def note_read(self, pairs: Iterable[KeyValue]) -> None:
         """Note the newest decision record among confirmed rows, if no later write is known."""
         for pair in pairs:
             if pair.modified > self._revision and self._is_record(pair.key):
@@ -176,24 +183,24 @@ class Continuity:
                     self.on_restore(server, reason)
         if server.home in self._rejected:
             raise ConfigurationError(
-                f"{self._place} is another server than before, or went back to an older copy, and "
+                f"{self._url} is another server than before, or went back to an older copy, and "
                 f"may lack decisions ({self._rejected[server.home]}): restart this process"
             )
         self.server, self.synchronous = server, synchronous
         self._has_wal_position = has_wal_position
         self._confirmation = EMIT_MESSAGE
         if not may_emit_message and self._records is not None:
-            self._confirmation = key_share_lock(f"{self._place.schema}.log", self._records.horizon)
+            self._confirmation = key_share_lock(f"{self._url.schema}.log", self._records.horizon)
 
     def _find_discontinuity(self, known: ServerState, server: ServerState) -> str:
         """Return the reason why `server` cannot replace `known`, or an empty string."""
         if server.cluster != known.cluster:
             return f"its system identifier changed from {known.cluster} to {server.cluster}"
         if known.timeline and not server.timeline:
-            raise LogUnavailable(f"{self._place} did not report its timeline")
+            raise LogUnavailable(f"{self._url} did not report its timeline")
         if server.lossless and server.timeline < known.timeline:
             raise LogUnavailable(
-                f"{self._place} is a former primary or an older copy, on timeline "
+                f"{self._url} is a former primary or an older copy, on timeline "
                 f"{server.timeline} instead of {known.timeline}: route connections to the current "
                 "primary, or after a restore run `syncpoint log restored` and restart this process"
             )

@@ -9,10 +9,10 @@ from urllib.parse import parse_qsl, quote, urlencode
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.extras import to_install
+from syncpoint.coordinator.extras import install_command
 
 EXAMPLE = "postgresql://log:password@db.example/shop"
-SCHEMA = "syncpoint"
+DEFAULT_SCHEMA = "syncpoint"
 LOSSLESS = "lossless"
 
 _SCHEME = re.compile(r"postgres(?:ql)?://")
@@ -30,7 +30,7 @@ _DEFAULTS: dict[str, Any] = {
 }
 
 
-class PostgreSQLPlace(msgspec.Struct, frozen=True):
+class PostgresURL(msgspec.Struct, frozen=True):
     """A parsed PostgreSQL log URL.
 
     Attributes:
@@ -40,12 +40,12 @@ class PostgreSQLPlace(msgspec.Struct, frozen=True):
     """
 
     conninfo: str
-    shown: str
-    schema: str = SCHEMA
+    display: str
+    schema: str = DEFAULT_SCHEMA
     lossless: bool = False
 
     @classmethod
-    def parse(cls, url: str) -> PostgreSQLPlace:
+    def parse(cls, url: str) -> PostgresURL:
         """Parse a libpq URL that may also have the options `schema=` and `failover=lossless`.
 
         Raises `ConfigurationError` with the cause and the fix, never with the password.
@@ -58,12 +58,12 @@ class PostgreSQLPlace(msgspec.Struct, frozen=True):
             from psycopg.conninfo import conninfo_to_dict, make_conninfo
         except ImportError as error:
             raise ConfigurationError(
-                f"a log in PostgreSQL needs one more package: {to_install('postgres')}"
+                f"a log in PostgreSQL needs one more package: {install_command('postgres')}"
             ) from error
         target, _, query = url.partition("?")
         # Unlike in a form, libpq reads "+" literally and needs %20 for a space.
         options = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))
-        schema = options.pop("schema", SCHEMA)
+        schema = options.pop("schema", DEFAULT_SCHEMA)
         failover = options.pop("failover", "")
         if _NAME.fullmatch(schema) is None:
             raise ConfigurationError(
@@ -101,10 +101,10 @@ class PostgreSQLPlace(msgspec.Struct, frozen=True):
                 "the log's URL has a port that is not a number from 1 to 65535: expected "
                 f"something like {EXAMPLE}"
             )
-        return cls(conninfo, _shown(params, schema), schema, failover == LOSSLESS)
+        return cls(conninfo, _format_url(params, schema), schema, failover == LOSSLESS)
 
     def __str__(self) -> str:
-        return self.shown
+        return self.display
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self}>"
@@ -115,11 +115,13 @@ def _is_port(text: str) -> bool:
     return not text or (text.isdecimal() and 0 < int(text) < 65536)
 
 
-def _shown(params: dict[str, Any], schema: str) -> str:
+def _format_url(params: dict[str, Any], schema: str) -> str:
     hosts = str(params.get("host") or params.get("hostaddr") or "local").split(",")
     ports = str(params.get("port") or "").split(",")
     ports += [ports[-1]] * (len(hosts) - len(ports))
     pairs = zip(hosts, ports, strict=False)
     addresses = ",".join(f"{host}:{port}" if port else host for host, port in pairs)
     database = f"/{params['dbname']}" if params.get("dbname") else ""
-    return f"postgresql://{addresses}{database}" + ("" if schema == SCHEMA else f"?schema={schema}")
+    return f"postgresql://{addresses}{database}" + (
+        "" if schema == DEFAULT_SCHEMA else f"?schema={schema}"
+    )

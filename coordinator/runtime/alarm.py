@@ -14,10 +14,10 @@ from typing import TypeVar
 
 _T = TypeVar("_T")
 
-LATE_SECONDS = 0.05
+OVERDUE_TOLERANCE = 0.05
 
 
-class Alarm:
+class DeadlineTimer:
     """Timer that calls callbacks at their deadlines, in an empty context.
 
     Use `get_deadline_timer` to get the instance of a loop.
@@ -26,63 +26,63 @@ class Alarm:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._call_at = loop.call_at
         self._now = loop.time
-        self._waiting: dict[object, tuple[float, Callable[[], object]]] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = 0.0
+        self._deadlines: dict[object, tuple[float, Callable[[], object]]] = {}
+        self._handle: asyncio.TimerHandle | None = None
+        self._fires_at = 0.0
 
     @property
     def is_overdue(self) -> bool:
         """True if the loop is late in firing the timer. Safe to read from any thread."""
-        return self._timer is not None and monotonic() > self._rings_at + LATE_SECONDS
+        return self._handle is not None and monotonic() > self._fires_at + OVERDUE_TOLERANCE
 
     def set(self, key: object, deadline: float, callback: Callable[[], object]) -> None:
         """Call `callback` once at `deadline`, in seconds of the loop's clock."""
-        self._waiting[key] = deadline, callback
-        if self._timer is None or deadline < self._rings_at:
+        self._deadlines[key] = deadline, callback
+        if self._handle is None or deadline < self._fires_at:
             self._arm(deadline)
 
     def clear(self, key: object) -> None:
         """Cancel a deadline, if it is still set. The underlying asyncio timer stays armed."""
-        self._waiting.pop(key, None)
+        self._deadlines.pop(key, None)
 
     def _arm(self, when: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._rings_at = when
-        self._timer = self._call_at(when, self._ring, context=Context())
+        if self._handle is not None:
+            self._handle.cancel()
+        self._fires_at = when
+        self._handle = self._call_at(when, self._fire, context=Context())
 
-    def _ring(self) -> None:
-        self._timer = None
+    def _fire(self) -> None:
+        self._handle = None
         now = self._now()
-        expired = [key for key, (deadline, _) in self._waiting.items() if deadline <= now]
-        expired.sort(key=lambda key: self._waiting[key][0])
-        callbacks = [self._waiting.pop(key)[1] for key in expired]
-        if self._waiting:
-            self._arm(min(deadline for deadline, _ in self._waiting.values()))
+        expired = [key for key, (deadline, _) in self._deadlines.items() if deadline <= now]
+        expired.sort(key=lambda key: self._deadlines[key][0])
+        callbacks = [self._deadlines.pop(key)[1] for key in expired]
+        if self._deadlines:
+            self._arm(min(deadline for deadline, _ in self._deadlines.values()))
         for callback in callbacks:
             callback()
 
 
-_alarms: dict[asyncio.AbstractEventLoop, Alarm] = {}
+_timers: dict[asyncio.AbstractEventLoop, DeadlineTimer] = {}
 
 
-def alarm_of(loop: asyncio.AbstractEventLoop) -> Alarm:
+def get_deadline_timer(loop: asyncio.AbstractEventLoop) -> DeadlineTimer:
     """Return the loop's shared timer. Must be called on that loop."""
-    timer = _alarms.get(loop)
+    timer = _timers.get(loop)
     if timer is None:
-        for known_loop in list(_alarms):
+        for known_loop in list(_timers):
             if known_loop.is_closed():
-                _alarms.pop(known_loop, None)
-        timer = _alarms[loop] = Alarm(loop)
+                _timers.pop(known_loop, None)
+        timer = _timers[loop] = DeadlineTimer(loop)
     return timer
 
 
-async def in_time(
+async def wait_with_timeout(
     future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object]
 ) -> _T:
     """Await a future. After `seconds`, call `on_timeout`, which must complete the future."""
     loop = asyncio.get_running_loop()
-    timer = alarm_of(loop)
+    timer = get_deadline_timer(loop)
     timer.set(future, loop.time() + seconds, on_timeout)
     try:
         return await future

@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 
 
-def cache_folder() -> Path:
+def cache_directory() -> Path:
     """Return the cache directory for downloaded programs and their data, creating it if needed.
 
     Raises `ConfigurationError` if it cannot be created.
@@ -30,7 +30,7 @@ def cache_folder() -> Path:
 
 
 @contextmanager
-def one_at_a_time(lock: Path) -> Iterator[None]:
+def exclusive_file_lock(lock: Path) -> Iterator[None]:
     """Hold an exclusive lock on a file, so that concurrent processes create something only once."""
     with lock.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -59,10 +59,10 @@ def replace_file(path: Path, content: bytes) -> None:
             f"{path} cannot be written ({error.strerror or error}), and is unchanged: free up "
             "disk space, or grant write permission on its directory"
         ) from error
-    make_durable(path.parent)
+    fsync_path(path.parent)
 
 
-def make_durable(path: Path) -> None:
+def fsync_path(path: Path) -> None:
     """Flush a file's content, or a directory's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -71,7 +71,7 @@ def make_durable(path: Path) -> None:
         os.close(descriptor)
 
 
-def tell_progress(text: str) -> None:
+def print_progress(text: str) -> None:
     """Print a message to stderr that explains a long wait."""
-    sys.stderr.write(f"syncpoint: {visible(text)}\n")
+    sys.stderr.write(f"syncpoint: {escape_text(text)}\n")
     sys.stderr.flush()

@@ -11,7 +11,7 @@ number: int
 """The id of this process, updated in a forked child."""
 
 
-def _forked() -> None:
+def _refresh_pid() -> None:
     global number
     number = os.getpid()
 
@@ -20,6 +20,6 @@ def __getattr__(name: str) -> int:
     """Set `number` on first use, so that importing this module registers no fork handler."""
     if name != "number":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    os.register_at_fork(after_in_child=_forked)
-    _forked()
+    os.register_at_fork(after_in_child=_refresh_pid)
+    _refresh_pid()
     return number

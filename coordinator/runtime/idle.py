@@ -6,16 +6,21 @@ import socket
 from asyncio import BaseTransport
 from contextlib import suppress
 
-IDLE_SECONDS_MOST = 180.0
+MAX_IDLE_SECONDS = 180.0
 """Idle time after which a connection is replaced. Load balancers and firewalls drop idle
 connections after as little as four minutes, often without notifying either end.
 """
 
-_PROBING = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
+_KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": 30,
+    "TCP_KEEPALIVE": 30,
+    "TCP_KEEPINTVL": 10,
+    "TCP_KEEPCNT": 3,
+}
 """Probe after 30 s idle, then every 10 s, up to three times. Option names vary by platform."""
 
 
-def keep_alive(transport: BaseTransport) -> None:
+def enable_keepalive(transport: BaseTransport) -> None:
     """Enable TCP keepalive on a transport.
 
     The probes keep the connection alive in middleboxes that expire it within a minute, and close it
@@ -26,6 +31,6 @@ def keep_alive(transport: BaseTransport) -> None:
     connection = transport.get_extra_info("socket")
     with suppress(OSError):  # the socket was just closed
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _PROBING.items():
+        for name, value in _KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -20,32 +20,32 @@ import traceback
 from typing import Any, Literal
 
 from syncpoint.coordinator.model import Branch, TransactionId, Xid
-from syncpoint.coordinator.texts import visible, visible_json
+from syncpoint.coordinator.texts import dump_safe_json, escape_text
 
-Level = Literal["debug", "info", "warning", "error"]
-Format = Literal["text", "json"]
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["text", "json"]
 
-TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
-class _Message(str):
+class _EscapedMessage(str):
     """A format string whose result is escaped to a single printable line."""
 
     def __str__(self) -> str:  # `logging` calls this before it applies the arguments
         return self
 
     def __mod__(self, arguments: Any) -> str:
-        return visible(self.exact(arguments))
+        return escape_text(self.format_raw(arguments))
 
-    def exact(self, arguments: Any) -> str:
+    def format_raw(self, arguments: Any) -> str:
         """Apply the arguments without escaping."""
         return super().__mod__(arguments)
 
 
-def message_of(record: logging.LogRecord) -> str:
+def get_raw_message(record: logging.LogRecord) -> str:
     """Return a record's message without escaping, for machine-readable output."""
-    if isinstance(record.msg, _Message):
-        return record.msg.exact(record.args)
+    if isinstance(record.msg, _EscapedMessage):
+        return record.msg.format_raw(record.args)
     return record.getMessage()
 
 
@@ -55,7 +55,7 @@ def log_event(
     """Log an event named `what`. All `fields` except `exc_info` become record attributes."""
     if logger.isEnabledFor(level):
         error = fields.pop("exc_info", None)
-        text = _Message(message) if arguments else visible(message)
+        text = _EscapedMessage(message) if arguments else escape_text(message)
         logger.log(level, text, *arguments, exc_info=error, extra={"what": what, **fields})
 
 
@@ -100,7 +100,7 @@ def branch_fields(branch: Branch) -> dict[str, str]:
     return {"participant": branch.participant, "branch": branch.id}
 
 
-def kind_of(error: BaseException) -> str:
+def describe_error_type(error: BaseException) -> str:
     """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
     cause: BaseException | None = error
     while cause is not None:
@@ -111,57 +111,59 @@ def kind_of(error: BaseException) -> str:
     return type(error).__name__
 
 
-def raised_at(error: BaseException) -> str:
+def format_traceback_locations(error: BaseException) -> str:
     """Format the source locations of an exception's traceback, without any exception text."""
     frames = traceback.extract_tb(error.__traceback__)
     return " > ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in frames)
 
 
-_shown: logging.Handler | None = None
+_handler: logging.Handler | None = None
 
 
-def show(level: Level | None, form: Format = "text") -> None:
+def configure_logging(level: LogLevel | None, form: LogFormat = "text") -> None:
     """Write Syncpoint's records from `level` up, and other libraries' warnings, to stderr.
 
     This is for Syncpoint's own programs. The last call wins, and None leaves the level unchanged.
     If the program has configured logging, its handlers stay and only Syncpoint's level is set.
     """
-    global _shown
+    global _handler
     root = logging.getLogger()
-    if _shown is not None:
-        root.removeHandler(_shown)
+    if _handler is not None:
+        root.removeHandler(_handler)
     if not root.handlers:
-        _shown = logging.StreamHandler()
-        _shown.setFormatter(_json() if form == "json" else _Text(TEXT))
-        root.addHandler(_shown)
+        _handler = logging.StreamHandler()
+        _handler.setFormatter(
+            _create_json_formatter() if form == "json" else _TextFormatter(TEXT_FORMAT)
+        )
+        root.addHandler(_handler)
     if level is not None:
         logging.getLogger("syncpoint").setLevel(level.upper())
 
 
-def shows_everything() -> bool:
+def is_debug_enabled() -> bool:
     """Return whether the level of the `syncpoint` logger is DEBUG."""
     return logging.getLogger("syncpoint").level == logging.DEBUG
 
 
-class _Text(logging.Formatter):
+class _TextFormatter(logging.Formatter):
     """Formatter that writes every record as one escaped line, with an indented traceback below."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return visible(super().formatMessage(record))
+        return escape_text(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:
         lines = super().formatException(ei).split("\n")
-        return textwrap.indent("\n".join(map(visible, lines)), "  ")
+        return textwrap.indent("\n".join(map(escape_text, lines)), "  ")
 
 
-def _json() -> logging.Formatter:
+def _create_json_formatter() -> logging.Formatter:
     """Return a JSON lines formatter for the time, level, logger, message and fields."""
     import structlog  # imported here because it is slow to import
 
     class RawJsonFormatter(structlog.stdlib.ProcessorFormatter):
         def format(self, record: logging.LogRecord) -> str:
             record = logging.makeLogRecord(vars(record))
-            record.msg, record.args = message_of(record), None
+            record.msg, record.args = get_raw_message(record), None
             return super().format(record)
 
     return RawJsonFormatter(
@@ -175,6 +177,6 @@ def _json() -> logging.Formatter:
             structlog.stdlib.ProcessorFormatter.remove_processors_meta,
             structlog.processors.format_exc_info,
             structlog.processors.EventRenamer("message"),
-            structlog.processors.JSONRenderer(visible_json),
+            structlog.processors.JSONRenderer(dump_safe_json),
         ],
     )

@@ -24,44 +24,44 @@ class Mutex:
             mutex.release()
     """
 
-    __slots__ = ("_line", "is_taken")
+    __slots__ = ("_waiters", "is_locked")
 
     def __init__(self) -> None:
-        self.is_taken = False
-        self._line: deque[asyncio.Future[None]] | None = None
+        self.is_locked = False
+        self._waiters: deque[asyncio.Future[None]] | None = None
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquire the mutex if it is free, and return whether it was."""
-        if self.is_taken:
+        if self.is_locked:
             return False
-        self.is_taken = True
+        self.is_locked = True
         return True
 
-    async def turn(self) -> None:
+    async def wait_acquire(self) -> None:
         """Wait for the mutex after `try_acquire` failed. If cancelled, pass it on."""
         waiter = asyncio.get_running_loop().create_future()
-        if self._line is None:
-            self._line = deque()
-        self._line.append(waiter)
+        if self._waiters is None:
+            self._waiters = deque()
+        self._waiters.append(waiter)
         try:
             await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
-                self.give()
+                self.release()
             raise
 
-    def give(self) -> None:
+    def release(self) -> None:
         """Pass the mutex to the first waiter, or unlock it."""
-        while self._line:
-            waiter = self._line.popleft()
+        while self._waiters:
+            waiter = self._waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 return
-        self.is_taken = False
+        self.is_locked = False
 
     async def __aenter__(self) -> None:
-        if not self.take():
-            await self.turn()
+        if not self.try_acquire():
+            await self.wait_acquire()
 
     async def __aexit__(
         self,
@@ -69,4 +69,4 @@ class Mutex:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.give()
+        self.release()

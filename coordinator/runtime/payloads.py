@@ -10,7 +10,11 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from syncpoint.coordinator.errors import ConfigurationError, PayloadCodecError
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+)
 
 logger = logging.getLogger("syncpoint.coordinator")
 
@@ -85,7 +89,7 @@ class Payloads:
         try:
             result = getattr(self.codec, method)(data)
         except Exception as error:
-            problem = f"raised {kind_of(error)} at {raised_at(error)}"
+            problem = f"raised {describe_error_type(error)} at {format_traceback_locations(error)}"
         else:
             if isinstance(result, bytes | bytearray | memoryview):
                 return bytes(result)

@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterator
 from pathlib import PurePath
 from types import FrameType
 
-OURS = frozenset(("syncpoint",))
-_STANDARD = PurePath(sysconfig.get_path("stdlib"))
-_INSTALLED = {"site-packages", "dist-packages"}
+SYNCPOINT_PACKAGES = frozenset(("syncpoint",))
+_STDLIB_PATH = PurePath(sysconfig.get_path("stdlib"))
+_SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 
 
-def frames() -> Iterator[FrameType]:
+def iter_frames() -> Iterator[FrameType]:
     """Yield the caller's frame and its callers across greenlets, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     greenlets = sys.modules.get("greenlet")
@@ -30,36 +30,36 @@ def frames() -> Iterator[FrameType]:
             frame = greenlet.gr_frame
 
 
-def package_of(frame: FrameType) -> str:
+def get_package(frame: FrameType) -> str:
     """Return the top-level package or module of the frame's code."""
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
-def is_ours(frame: FrameType) -> bool:
-    return package_of(frame) in OURS
+def is_syncpoint_frame(frame: FrameType) -> bool:
+    return get_package(frame) in SYNCPOINT_PACKAGES
 
 
-def is_of_a_user(frame: FrameType) -> bool:
+def is_user_frame(frame: FrameType) -> bool:
     """Return whether the frame is not in Syncpoint, the stdlib or an installed package."""
     file = PurePath(frame.f_code.co_filename)
-    if is_ours(frame) or not file.is_absolute():  # <frozen importlib>, for instance
+    if is_syncpoint_frame(frame) or not file.is_absolute():  # <frozen importlib>, for instance
         return False
-    return _INSTALLED.isdisjoint(file.parts) and _STANDARD not in file.parents
+    return _SITE_DIRECTORIES.isdisjoint(file.parts) and _STDLIB_PATH not in file.parents
 
 
-def named(frame: FrameType, line: int | None = None) -> str:
+def describe_frame(frame: FrameType, line: int | None = None) -> str:
     """Format a frame for use in a sentence, as `function() at file:line`."""
     return f"{frame.f_code.co_name}() at {frame.f_code.co_filename}:{line or frame.f_lineno}"
 
 
-def shown(frame: FrameType) -> str:
+def format_frame(frame: FrameType) -> str:
     """Format a frame as `file:line function`."""
     return f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"
 
 
-def place_outside(packages: Collection[str]) -> str:
+def find_call_site(packages: Collection[str]) -> str:
     """Return the location of the innermost frame outside Syncpoint and `packages`."""
-    for frame in frames():
-        if package_of(frame) not in OURS and package_of(frame) not in packages:
-            return shown(frame)
+    for frame in iter_frames():
+        if get_package(frame) not in SYNCPOINT_PACKAGES and get_package(frame) not in packages:
+            return format_frame(frame)
     return "an unknown location"

@@ -13,21 +13,21 @@ from syncpoint.coordinator.errors import ProtocolError
 _T = TypeVar("_T")
 
 
-class Patience(Enum):
+class RetryMode(Enum):
     """Whether a failed action is retried indefinitely or attempted only once."""
 
-    FOR_EVER = "for ever"
+    FOREVER = "for ever"
     ONCE = "once"
 
 
-class GivenUp(Exception):
+class RetryAbandoned(Exception):
     """An action failed, and retrying would not help or is not this driver's responsibility."""
 
 
-async def keep_trying(
+async def retry_with_backoff(
     description: str,
     attempt: Callable[[], Awaitable[_T]],
-    mode: Patience,
+    mode: RetryMode,
     backoff_range: tuple[float, float],
     on_failure: Callable[[str, int, Exception], None],
     failure: Exception | None = None,
@@ -56,8 +56,8 @@ async def keep_trying(
         except ProtocolError:
             raise
         except Exception as error:
-            if mode is Patience.ONCE:
-                raise GivenUp(f"{description}: {error}") from error
+            if mode is RetryMode.ONCE:
+                raise RetryAbandoned(f"{description}: {error}") from error
             failures += 1
             on_failure(description, failures, error)
         failure = None

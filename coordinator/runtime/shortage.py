@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 from syncpoint.coordinator.errors import TransactionError
 
-_NUMBERS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
-_TEXTS = (
+_ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+_MESSAGES = (
     "can't start new thread",
     "too many open files",
     "cannot allocate memory",
@@ -21,20 +21,20 @@ _TEXTS = (
     "remaining connection slots are reserved",
     "queuepool limit",  # of SQLAlchemy
 )
-_POOL = "PoolTimeout"
+_POOL_TIMEOUT_CLASS = "PoolTimeout"
 """Name of the exception that psycopg_pool and httpx raise when no connection is free."""
 
 
-class RunsShort(Exception):
+class ResourceExhausted(Exception):
     """An operation cannot run now because a resource is temporarily exhausted."""
 
 
-def is_short(error: BaseException) -> bool:
+def is_resource_exhaustion(error: BaseException) -> bool:
     """Return whether the error, or one of its causes, indicates temporary resource exhaustion."""
-    return any(map(_is_short, _chain(error)))
+    return any(map(_indicates_exhaustion, _iter_causes(error)))
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -42,14 +42,14 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def _is_short(error: BaseException) -> bool:
+def _indicates_exhaustion(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return all(map(is_short, error.exceptions))
-    if isinstance(error, MemoryError) or type(error).__name__ == _POOL:
+        return all(map(is_resource_exhaustion, error.exceptions))
+    if isinstance(error, MemoryError) or type(error).__name__ == _POOL_TIMEOUT_CLASS:
         return True
-    if isinstance(error, OSError) and error.errno in _NUMBERS:
+    if isinstance(error, OSError) and error.errno in _ERRNOS:
         return True
     if isinstance(error, TransactionError):
         return False  # its text may describe another process, or an old failure
     text = str(error).lower()
-    return any(message in text for message in _TEXTS)
+    return any(message in text for message in _MESSAGES)

@@ -13,18 +13,18 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 _T = TypeVar("_T")
 
-STILL_SECONDS = 30.0
-_SOON_SECONDS = 1.0
+BLOCKED_LOOP_TIMEOUT = 30.0
+_INITIAL_WAIT = 1.0
 
 
-class LoopStandsStill(ConfigurationError):
+class EventLoopBlocked(ConfigurationError):
     """An event loop was unresponsive for too long. The coroutine's progress is unknown."""
 
 
-def run_on(
+def run_on_loop(
     loop: asyncio.AbstractEventLoop,
     coroutine: Coroutine[Any, Any, _T],
-    seconds: float = STILL_SECONDS,
+    seconds: float = BLOCKED_LOOP_TIMEOUT,
 ) -> _T:
     """Run a coroutine on another thread's event loop, and return its result or raise its error.
 
@@ -40,21 +40,21 @@ def run_on(
         raise RuntimeError("the event loop is closed")
     future = asyncio.run_coroutine_threadsafe(coroutine, loop)
     try:
-        return _result(future, loop, seconds)
+        return _wait_for_result(future, loop, seconds)
     except BaseException:
         future.cancel()
         raise
 
 
-def _result(future: Future[_T], loop: asyncio.AbstractEventLoop, seconds: float) -> _T:
+def _wait_for_result(future: Future[_T], loop: asyncio.AbstractEventLoop, seconds: float) -> _T:
     with suppress(TimeoutError):  # if the coroutine raised it, it is raised again below
-        return future.result(_SOON_SECONDS)
+        return future.result(_INITIAL_WAIT)
     while not future.done():
         responded = threading.Event()
         loop.call_soon_threadsafe(responded.set)
         wait([future], seconds)
         if not (future.done() or responded.is_set()):
-            raise LoopStandsStill(
+            raise EventLoopBlocked(
                 f"the event loop has been blocked for {seconds:.1f} s, perhaps because it waits "
                 "for this thread: wait for threads with `await asyncio.to_thread(...)`, never "
                 "with `.result()` or `.join()` in a coroutine"
@@ -62,7 +62,7 @@ def _result(future: Future[_T], loop: asyncio.AbstractEventLoop, seconds: float)
     return future.result()
 
 
-class _Executor(ThreadPoolExecutor):
+class _FallbackExecutor(ThreadPoolExecutor):
     """Executor that still works after the main thread has ended, when Python's rejects all work.
 
     It then runs each call inline, which blocks the loop. Otherwise DNS lookups would fail.
@@ -85,12 +85,12 @@ class LoopThread:
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.new_event_loop()
-        self.loop.set_default_executor(_Executor(thread_name_prefix=name))
+        self.loop.set_default_executor(_FallbackExecutor(thread_name_prefix=name))
         self._thread = threading.Thread(target=self.loop.run_forever, name=name, daemon=True)
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        return run_on(self.loop, coroutine)
+        return run_on_loop(self.loop, coroutine)
 
     def stop(self) -> None:
         """Stop the loop after the callbacks that are ready, and join its thread."""

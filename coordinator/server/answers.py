@@ -14,19 +14,19 @@ import msgspec
 
 from syncpoint.coordinator.log.base import Word
 from syncpoint.coordinator.members.base import DrainOrder
-from syncpoint.coordinator.operating.examining import ShownBranch, ShownWaiter
+from syncpoint.coordinator.operating.examining import BlockedSessionDetail, BranchDetail
 from syncpoint.coordinator.operating.locks import LockView
-from syncpoint.coordinator.operating.next_step import Next
-from syncpoint.coordinator.operating.picture import BranchView, State
+from syncpoint.coordinator.operating.next_step import NextTransactionAction
+from syncpoint.coordinator.operating.picture import BranchView, TransactionViewState
 from syncpoint.coordinator.operating.sagas import SagaView
 from syncpoint.coordinator.participant import Finding
-from syncpoint.coordinator.server.chronicle import Moment
-from syncpoint.coordinator.server.history import Span
+from syncpoint.coordinator.server.chronicle import TimelineEvent
+from syncpoint.coordinator.server.history import TimeBucket
 from syncpoint.saga.family import Relative
 from syncpoint.saga.timeline import Timeline
 
 
-class Standing(msgspec.Struct, frozen=True, kw_only=True):
+class TransactionBase(msgspec.Struct, frozen=True, kw_only=True):
     """Fields common to all representations of a transaction.
 
     `version` changes with the transaction's state, and actions must send the version that the
@@ -37,7 +37,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     began_ms: int
     age_seconds: float
-    state: State
+    state: TransactionViewState
     phase: str
     ended: int
     owner: str
@@ -45,13 +45,13 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     seconds_left: float | None
 
 
-class Listed(Standing, frozen=True, kw_only=True):
+class TransactionSummary(TransactionBase, frozen=True, kw_only=True):
     """A transaction in a list."""
 
     branches: Sequence[BranchView]
 
 
-class Transactions(msgspec.Struct, frozen=True, kw_only=True):
+class TransactionPage(msgspec.Struct, frozen=True, kw_only=True):
     """A page of transactions. `after` is the cursor for the next page, or null on the last one.
 
     Unfinished transactions are listed oldest first, finished ones newest first. `matching` is the
@@ -59,21 +59,21 @@ class Transactions(msgspec.Struct, frozen=True, kw_only=True):
     maps participants that could not be scanned to the reason.
     """
 
-    transactions: Sequence[Listed]
+    transactions: Sequence[TransactionSummary]
     matching: int | None
     after: str | None
-    counts: Mapping[State, int]
+    counts: Mapping[TransactionViewState, int]
     unreachable: Mapping[str, str]
     problem: str = ""
 
 
-class Branch(ShownBranch, frozen=True, kw_only=True):
+class BranchResponse(BranchDetail, frozen=True, kw_only=True):
     """A transaction branch. `last_error` is from this daemon's last attempt to complete it."""
 
     last_error: str = ""
 
 
-class Option(msgspec.Struct, frozen=True):
+class AvailableAction(msgspec.Struct, frozen=True):
     """An action that an operator can take now; `explains` describes its effect.
 
     `action` is the last segment of its path. `asks` holds the parameters to send in addition to the
@@ -86,7 +86,7 @@ class Option(msgspec.Struct, frozen=True):
     asks: Mapping[str, str] = msgspec.field(default_factory=dict)
 
 
-class Transaction(Standing, frozen=True, kw_only=True):
+class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     """Full details of a transaction.
 
     `decision` is the decision in the log, or "nothing". For each branch, `recorded` is its state in
@@ -96,13 +96,13 @@ class Transaction(Standing, frozen=True, kw_only=True):
     """
 
     decision: str
-    branches: Sequence[Branch]
-    blocked: Sequence[ShownWaiter]
+    branches: Sequence[BranchResponse]
+    blocked: Sequence[BlockedSessionDetail]
     blocked_unknown: Mapping[str, str]
     words: Sequence[Word]
-    next: Next
-    options: Sequence[Option]
-    timeline: Sequence[Moment]
+    next: NextTransactionAction
+    options: Sequence[AvailableAction]
+    timeline: Sequence[TimelineEvent]
     tries: int
     unreachable: Mapping[str, str]
 
@@ -116,7 +116,7 @@ class Alert(msgspec.Struct, frozen=True):
     grave: bool = False
 
 
-class Participant(msgspec.Struct, frozen=True, kw_only=True):
+class ParticipantSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The last known status of a participant. `why_away` is empty while it is reachable.
 
     `in_doubt` counts in-doubt transactions with an unresolved branch there, and `oldest_seconds` is
@@ -132,7 +132,7 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
     slots: int | None
 
 
-class Work(StrEnum):
+class MemberWorkState(StrEnum):
     """Whether a member accepts new transactions. A draining member finishes its running ones."""
 
     SERVING = "serving"
@@ -141,7 +141,7 @@ class Work(StrEnum):
     DAEMON = "daemon"
 
 
-class Member(msgspec.Struct, frozen=True, kw_only=True):
+class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A live coordinator process.
 
     `working` counts its unfinished transactions, `in_flight` those older than a second, and `sagas`
@@ -154,7 +154,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     host: str
     process: int
-    work: Work
+    work: MemberWorkState
     working: int
     sagas: int
     order: DrainOrder | None
@@ -167,11 +167,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     clock_seconds: float
 
 
-class OneMember(Member, frozen=True, kw_only=True):
+class MemberResponse(MemberSummary, frozen=True, kw_only=True):
     """A member with its oldest transactions and the available actions."""
 
-    transactions: Sequence[Listed]
-    options: Sequence[Option]
+    transactions: Sequence[TransactionSummary]
+    options: Sequence[AvailableAction]
 
 
 class LogStatus(msgspec.Struct, frozen=True):
@@ -196,53 +196,53 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     healthy: bool
     alerts: Sequence[Alert]
-    counts: Mapping[State, int]
+    counts: Mapping[TransactionViewState, int]
     needs: int
-    oldest_in_doubt: Listed | None
-    longest: Sequence[Listed]
-    participants: Sequence[Participant]
-    members: Sequence[Member]
+    oldest_in_doubt: TransactionSummary | None
+    longest: Sequence[TransactionSummary]
+    participants: Sequence[ParticipantSummary]
+    members: Sequence[MemberSummary]
     log: LogStatus
-    spans: Sequence[Span]
+    spans: Sequence[TimeBucket]
 
 
-class Checked(msgspec.Struct, frozen=True, kw_only=True):
+class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Configuration findings for one participant or the decision log."""
 
     name: str
     findings: Sequence[Finding]
-    participant: Participant | None = None
+    participant: ParticipantSummary | None = None
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class CheckReportResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Configuration findings for the log, then the participants, as of `checked_ms`."""
 
     checked_ms: int
     must_change: int
     notes: int
-    checked: Sequence[Checked]
+    checked: Sequence[CheckResponse]
 
 
-class Locks(msgspec.Struct, frozen=True):
+class LockList(msgspec.Struct, frozen=True):
     """All held locks, ordered by name."""
 
     locks: Sequence[LockView]
 
 
-class OneLock(msgspec.Struct, frozen=True):
+class LockResponse(msgspec.Struct, frozen=True):
     """A held lock and the available actions."""
 
     lock: LockView
-    options: Sequence[Option]
+    options: Sequence[AvailableAction]
 
 
-class Members(msgspec.Struct, frozen=True):
+class MemberList(msgspec.Struct, frozen=True):
     """All live members, this daemon first."""
 
-    members: Sequence[Member]
+    members: Sequence[MemberSummary]
 
 
-class Need(msgspec.Struct, frozen=True, kw_only=True):
+class AttentionItem(msgspec.Struct, frozen=True, kw_only=True):
     """An item that only an operator can resolve, with its `evidence` and the `next` step."""
 
     kind: str
@@ -254,20 +254,20 @@ class Need(msgspec.Struct, frozen=True, kw_only=True):
     page: str
 
 
-class Needs(msgspec.Struct, frozen=True):
+class AttentionList(msgspec.Struct, frozen=True):
     """Items that need attention, oldest first."""
 
-    needs: Sequence[Need]
+    needs: Sequence[AttentionItem]
 
 
-class Sagas(msgspec.Struct, frozen=True):
+class SagaListResponse(msgspec.Struct, frozen=True):
     """A page of sagas in start order; `after` is the cursor for the next page."""
 
     sagas: Sequence[SagaView]
     after: str | None
 
 
-class Saga(msgspec.Struct, frozen=True, kw_only=True):
+class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Full details of a saga. `version` changes with every journal entry.
 
     `service` is the owning service. `waits_for` names that service while none of its processes is
@@ -281,14 +281,14 @@ class Saga(msgspec.Struct, frozen=True, kw_only=True):
     began_ms: int
     owner_alive: bool
     line: Timeline
-    options: Sequence[Option]
+    options: Sequence[AvailableAction]
     service: str = ""
     waits_for: str = ""
     parent: Relative | None = None
     children: Sequence[Relative] = ()
 
 
-class Done(msgspec.Struct, frozen=True, kw_only=True):
+class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of an action or its dry run.
 
     `said` describes what was done, and `left` what remains and who will do it. `needless` is true
@@ -306,7 +306,7 @@ class Done(msgspec.Struct, frozen=True, kw_only=True):
         return "; ".join(filter(None, (self.said, self.left)))
 
 
-class Planned(msgspec.Struct, frozen=True):
+class BulkItemResult(msgspec.Struct, frozen=True):
     """Result of a bulk action for one target, or why it was unnecessary or rejected."""
 
     target: str
@@ -315,7 +315,7 @@ class Planned(msgspec.Struct, frozen=True):
     needless: bool = False
 
 
-class Bulk(msgspec.Struct, frozen=True, kw_only=True):
+class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of a bulk action or its dry run. Send `version` back to confirm a dry run.
 
     `matching` is the sum of `done`, `needless` (nothing to do) and `refused`.
@@ -327,7 +327,7 @@ class Bulk(msgspec.Struct, frozen=True, kw_only=True):
     needless: int
     refused: int
     version: str
-    planned: Sequence[Planned]
+    planned: Sequence[BulkItemResult]
 
     @property
     def told(self) -> str:
@@ -335,20 +335,20 @@ class Bulk(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.done} of {self.matching}"
 
 
-class Change(msgspec.Struct, frozen=True):
+class TransactionChange(msgspec.Struct, frozen=True):
     """A new or changed transaction; state `finished` means that it has left the list."""
 
     transaction: str
-    state: State
+    state: TransactionViewState
     phase: str
 
 
-class News(msgspec.Struct, frozen=True):
+class ChangeEvent(msgspec.Struct, frozen=True):
     """A server-sent event with up to the last 100 changes since the previous event."""
 
     number: int
     at_ms: int
-    counts: Mapping[State, int]
+    counts: Mapping[TransactionViewState, int]
     changed: int
-    changes: Sequence[Change]
+    changes: Sequence[TransactionChange]
     problem: str = ""

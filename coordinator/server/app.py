@@ -17,17 +17,19 @@ from starlette.responses import PlainTextResponse, Response
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.metrics import Metrics
-from syncpoint.coordinator.server.access.entrance import Entrance
-from syncpoint.coordinator.server.access.guard import Guard, answer
+from syncpoint.coordinator.server.access.entrance import Authenticator
+from syncpoint.coordinator.server.access.guard import AccessMiddleware, error_response
 from syncpoint.coordinator.server.access.login import login_routes
-from syncpoint.coordinator.server.access.routes import route, visitor_of
-from syncpoint.coordinator.server.desk import Desk
-from syncpoint.coordinator.server.interface import interface_routes
-from syncpoint.coordinator.server.lra import Interface
+from syncpoint.coordinator.server.access.routes import get_principal, route
+from syncpoint.coordinator.server.desk import APIContext
+from syncpoint.coordinator.server.interface import build_routes
+from syncpoint.coordinator.server.lra import LRACoordinatorAPI
 from syncpoint.coordinator.server.principal import Role
 
 
-def make_app(context: Desk, authenticator: Entrance, lra: Interface | None = None) -> Starlette:
+def create_app(
+    context: APIContext, authenticator: Authenticator, lra: LRACoordinatorAPI | None = None
+) -> Starlette:
     """Create the application. The context's coordinator need not be open yet.
 
     `lra` is the LRA coordinator API, if enabled.
@@ -40,10 +42,10 @@ def make_app(context: Desk, authenticator: Entrance, lra: Interface | None = Non
         return PlainTextResponse("alive\n")
 
     async def ready(request: Request) -> Response:
-        readiness = await context.health.look()
+        readiness = await context.health.check()
         status = 200 if readiness.ready else 503
         # Reasons name hosts, databases and roles, so hide them from anonymous clients.
-        body = {"ready": readiness.ready} if visitor_of(request) is None else readiness
+        body = {"ready": readiness.ready} if get_principal(request) is None else readiness
         return Response(msgspec.json.encode(body), status, media_type="application/json")
 
     async def metrics(request: Request) -> Response:
@@ -57,17 +59,17 @@ def make_app(context: Desk, authenticator: Entrance, lra: Interface | None = Non
             route("/metrics", metrics, role=None if authenticator.open_metrics else Role.READER),
             *login_routes(authenticator),
             *(lra.routes() if lra else ()),
-            *interface_routes(context),
+            *build_routes(context),
         ],
-        middleware=[Middleware(Guard, entrance=authenticator)],
-        exception_handlers={HTTPException: answer},
+        middleware=[Middleware(AccessMiddleware, entrance=authenticator)],
+        exception_handlers={HTTPException: error_response},
     )
     app.router.redirect_slashes = False  # the redirect's origin is wrong behind a proxy
-    _refuse_own_path(app, authenticator.path)
+    _check_root_path(app, authenticator.path)
     return app
 
 
-def _refuse_own_path(app: Starlette, path: str) -> None:
+def _check_root_path(app: Starlette, path: str) -> None:
     """Reject a root path that collides with a route.
 
     With such a path, the daemon could not tell whether a proxy had already stripped it.

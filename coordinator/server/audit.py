@@ -25,22 +25,22 @@ from typing import BinaryIO
 import msgspec
 
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import make_durable
+from syncpoint.coordinator.runtime.files import fsync_path
 from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.principal import Principal, Role, Way
+from syncpoint.coordinator.server.principal import AuthMethod, Principal, Role
 
 logger = logging.getLogger("syncpoint.audit")
 
-BLOCK = 65_536
-TEXT_MAX = 1_000
+READ_BLOCK_SIZE = 65_536
+MAX_TEXT_LENGTH = 1_000
 """Longer texts are truncated, since they are untrusted input."""
 
-_FIRST = "0" * 64
-_NO_HASH = b',"hash":""}'
-_HASH = b',"hash":"%s"}\n'
+_INITIAL_HASH = "0" * 64
+_EMPTY_HASH_SUFFIX = b',"hash":""}'
+_HASH_SUFFIX = b',"hash":"%s"}\n'
 
 
-class Entry(msgspec.Struct, frozen=True):
+class AuditEntry(msgspec.Struct, frozen=True):
     """One line of the audit log.
 
     An action has two entries. The first announces it and has an empty `outcome`. The second has the
@@ -53,7 +53,7 @@ class Entry(msgspec.Struct, frozen=True):
     at_ms: int
     by: str
     role: Role
-    way: Way
+    way: AuthMethod
     action: str
     target: str
     reason: str
@@ -67,11 +67,11 @@ class Entry(msgspec.Struct, frozen=True):
 class AuditPage(msgspec.Struct, frozen=True):
     """Audit entries, newest first. `older` is the cursor for the next page, or null at the end."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[AuditEntry, ...]
     older: int | None
 
 
-class Verified(msgspec.Struct, frozen=True):
+class AuditVerification(msgspec.Struct, frozen=True):
     """Result of verifying the hash chain.
 
     `problems` are in line order. `last` is the hash of the last line; store it elsewhere to detect
@@ -83,7 +83,7 @@ class Verified(msgspec.Struct, frozen=True):
     problems: tuple[str, ...]
 
 
-class Outcome:
+class AuditOutcome:
     """An action's outcome and affected `targets`, filled in by the audited block."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class Outcome:
         self.targets: Sequence[str] = ()
 
 
-class Audit:
+class AuditLog:
     """An audit log file, created on the first write."""
 
     def __init__(self, path: Path) -> None:
@@ -105,14 +105,14 @@ class Audit:
         target: str = "",
         reason: str = "",
         targets: Sequence[str] = (),
-    ) -> AsyncIterator[Outcome]:
+    ) -> AsyncIterator[AuditOutcome]:
         """Audit the enclosed block: record the action before it and the outcome after it.
 
         Raises:
             AuditUnavailable: The first entry could not be made durable. The block does not run.
         """
         entry = await self.record(principal, action, target, reason, targets)
-        outcome = Outcome()
+        outcome = AuditOutcome()
         try:
             yield outcome
         except BaseException as error:
@@ -120,10 +120,12 @@ class Audit:
             raise
         finally:
             # Write the outcome even if the request was cancelled.
-            await asyncio.shield(self._end(entry, outcome.text or "done", outcome.targets))
+            await asyncio.shield(
+                self._finish_action(entry, outcome.text or "done", outcome.targets)
+            )
 
     @contextmanager
-    def action_here(self, principal: Principal, action: str, target: str = "") -> Iterator[None]:
+    def action_sync(self, principal: Principal, action: str, target: str = "") -> Iterator[None]:
         """Synchronous version of `action`."""
         entry, outcome = self.write(principal, action, target), "done"
         try:
@@ -141,7 +143,7 @@ class Audit:
         target: str = "",
         reason: str = "",
         targets: Sequence[str] = (),
-    ) -> Entry:
+    ) -> AuditEntry:
         """Durably record an action before it runs.
 
         Raises:
@@ -151,16 +153,18 @@ class Audit:
             self.write, principal, action, target, reason, targets=targets
         )
 
-    async def outcome(self, entry: Entry, outcome: str, targets: Sequence[str] = ()) -> Entry:
+    async def record_outcome(
+        self, entry: AuditEntry, outcome: str, targets: Sequence[str] = ()
+    ) -> AuditEntry:
         """Record the outcome of an action, or raise `AuditUnavailable`."""
         by = Principal(entry.by, entry.role, entry.way)
         return await asyncio.to_thread(
             self.write, by, entry.action, entry.target, "", outcome, entry.number, targets
         )
 
-    async def _end(self, entry: Entry, outcome: str, targets: Sequence[str]) -> None:
+    async def _finish_action(self, entry: AuditEntry, outcome: str, targets: Sequence[str]) -> None:
         try:
-            await self.outcome(entry, outcome, targets)
+            await self.record_outcome(entry, outcome, targets)
         except AuditUnavailable as error:
             # The action has taken effect, so raising would wrongly report a failure.
             message = "the outcome of line %d (%s) could not be written: %s"
@@ -175,26 +179,26 @@ class Audit:
         outcome: str = "",
         of: int | None = None,
         targets: Sequence[str] = (),
-    ) -> Entry:
+    ) -> AuditEntry:
         """Append an entry synchronously, or raise `AuditUnavailable`."""
         try:
             with self._locked() as file:
-                last = self._last(file)
-                entry = Entry(
+                last = self._last_entry(file)
+                entry = AuditEntry(
                     number=1 if last is None else last.number + 1,
                     at_ms=int(time.time() * 1000),
-                    by=_short(principal.name),
+                    by=_truncate(principal.name),
                     role=principal.role,
                     way=principal.way,
-                    action=_short(action),
-                    target=target[:TEXT_MAX],  # preserve whitespace in ids
-                    reason=_short(reason),
-                    outcome=outcome[:TEXT_MAX],
+                    action=_truncate(action),
+                    target=target[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
+                    reason=_truncate(reason),
+                    outcome=outcome[:MAX_TEXT_LENGTH],
                     of=of,
-                    previous=_FIRST if last is None else last.hash,
+                    previous=_INITIAL_HASH if last is None else last.hash,
                     targets=tuple(targets),
                 )
-                line = _sealed(entry)
+                line = _encode_line(entry)
                 _append(file, line)
         except OSError as error:
             raise AuditUnavailable(
@@ -202,7 +206,7 @@ class Audit:
                 "nothing was done: free disk space or fix the permissions of its directory, and "
                 "try again"
             ) from error
-        entry = msgspec.json.decode(line, type=Entry)
+        entry = msgspec.json.decode(line, type=AuditEntry)
         fields = {"by": entry.by, "number": entry.number, "hash": entry.hash}
         subject = f"{entry.action} {entry.target}".strip()
         message = "%s, by %s: line %d, %s"
@@ -224,25 +228,27 @@ class Audit:
         try:
             with self.path.open("rb") as file:
                 end = file.seek(0, os.SEEK_END)
-                lines = _before(file, end if older is None else min(max(older, 0), end), limit)
+                lines = _read_lines_before(
+                    file, end if older is None else min(max(older, 0), end), limit
+                )
         except FileNotFoundError:
             return AuditPage((), None)
         except OSError as error:
-            raise self._unreadable(error) from error
-        entries = tuple(entry for _, line in lines if (entry := _read(line)) is not None)
+            raise self._read_error(error) from error
+        entries = tuple(entry for _, line in lines if (entry := _decode_line(line)) is not None)
         return AuditPage(entries, lines[-1][0] if lines and lines[-1][0] > 0 else None)
 
-    def verify(self, known: str = "") -> Verified:
+    def verify(self, known: str = "") -> AuditVerification:
         """Verify the whole hash chain and, if `known` is given, that it contains that hash.
 
         Raises:
             ConfigurationError: The file is missing or unreadable.
         """
-        problems, previous, number, count, has_known = [], _FIRST, 0, 0, not known
+        problems, previous, number, count, has_known = [], _INITIAL_HASH, 0, 0, not known
         try:
             with self.path.open("rb") as file:
                 for count, line in enumerate(file, 1):
-                    entry = _read(line)
+                    entry = _decode_line(line)
                     if entry is None:
                         problems.append(f"line {count} was changed")
                         continue
@@ -251,12 +257,12 @@ class Audit:
                     previous, number = entry.hash, entry.number
                     has_known = has_known or entry.hash == known
         except OSError as error:
-            raise self._unreadable(error) from error
+            raise self._read_error(error) from error
         if not has_known:
             problems.append(f"no line has the hash {known}: lines were taken away, or all changed")
-        return Verified(count, previous, tuple(problems))
+        return AuditVerification(count, previous, tuple(problems))
 
-    def _unreadable(self, error: OSError) -> ConfigurationError:
+    def _read_error(self, error: OSError) -> ConfigurationError:
         message = f"the audit log {self.path} cannot be read: {error.strerror}"
         hint = ": do this as the daemon's user" if isinstance(error, PermissionError) else ""
         return ConfigurationError(message + hint)
@@ -269,20 +275,20 @@ class Audit:
         with os.fdopen(os.open(self.path, flags, 0o600), "r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             if new:
-                make_durable(self.path.parent)
+                fsync_path(self.path.parent)
             yield file
 
-    def _last(self, file: BinaryIO) -> Entry | None:
+    def _last_entry(self, file: BinaryIO) -> AuditEntry | None:
         """Return the last complete entry.
 
         A partial line left by a crash is truncated; its write never succeeded.
         """
         end = file.seek(0, os.SEEK_END)
-        for start, line in _before(file, end, 1):
+        for start, line in _read_lines_before(file, end, 1):
             if not line.endswith(b"\n"):
                 file.truncate(start)
-                return self._last(file)
-            if entry := _read(line):
+                return self._last_entry(file)
+            if entry := _decode_line(line):
                 return entry
             raise AuditUnavailable(
                 f"the last line of the audit log {self.path} was changed, so nothing was done: "
@@ -291,23 +297,23 @@ class Audit:
         return None
 
 
-def _short(text: str) -> str:
-    return one_line(text)[:TEXT_MAX]
+def _truncate(text: str) -> str:
+    return one_line(text)[:MAX_TEXT_LENGTH]
 
 
-def _sealed(entry: Entry) -> bytes:
+def _encode_line(entry: AuditEntry) -> bytes:
     """Encode an entry as a line that ends with the hash of the preceding text."""
-    text = msgspec.json.encode(entry).removesuffix(_NO_HASH)
-    return text + _HASH % hashlib.sha256(text).hexdigest().encode()
+    text = msgspec.json.encode(entry).removesuffix(_EMPTY_HASH_SUFFIX)
+    return text + _HASH_SUFFIX % hashlib.sha256(text).hexdigest().encode()
 
 
-def _read(line: bytes) -> Entry | None:
+def _decode_line(line: bytes) -> AuditEntry | None:
     """Decode a line, or return None if it is corrupt."""
-    text = line[: -len(_HASH % bytes(64))]
-    if line != text + _HASH % hashlib.sha256(text).hexdigest().encode():
+    text = line[: -len(_HASH_SUFFIX % bytes(64))]
+    if line != text + _HASH_SUFFIX % hashlib.sha256(text).hexdigest().encode():
         return None
     try:
-        return msgspec.json.decode(line, type=Entry)
+        return msgspec.json.decode(line, type=AuditEntry)
     except msgspec.DecodeError:
         return None
 
@@ -324,11 +330,11 @@ def _append(file: BinaryIO, line: bytes) -> None:
         raise
 
 
-def _before(file: BinaryIO, end: int, limit: int) -> list[tuple[int, bytes]]:
+def _read_lines_before(file: BinaryIO, end: int, limit: int) -> list[tuple[int, bytes]]:
     """Return (offset, line) for up to `limit` lines ending at or before `end`, last first."""
     start, text = end, b""
     while start > 0 and text.count(b"\n") <= limit:
-        size = min(BLOCK, start)
+        size = min(READ_BLOCK_SIZE, start)
         start -= size
         file.seek(start)
         text = file.read(size) + text

@@ -7,10 +7,10 @@ from math import isfinite
 from typing import Any
 
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.problems import HTTPProblem
 
 
-def read_json(body: bytes) -> object:
+def parse_json_body(body: bytes) -> object:
     """Parse a request body; an empty body yields an empty object.
 
     Raises:
@@ -22,15 +22,15 @@ def read_json(body: bytes) -> object:
         parsed: object = json.loads(text.strip() or "{}", **_HOOKS)
         json.dumps(parsed, ensure_ascii=False).encode()  # fails on lone surrogates
     except UnicodeError as error:
-        raise _no_json("it is not UTF-8") from error
+        raise _invalid_json("it is not UTF-8") from error
     except RecursionError as error:
-        raise _no_json("it is nested too deeply") from error
+        raise _invalid_json("it is nested too deeply") from error
     except ValueError as error:
-        raise _no_json(one_line(error)) from error
+        raise _invalid_json(one_line(error)) from error
     return parsed
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _parse_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     parsed: dict[str, Any] = {}
     for name, value in pairs:
         if name in parsed:
@@ -39,25 +39,25 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return parsed
 
 
-def _number(text: str) -> float:
+def _parse_float(text: str) -> float:
     parsed = float(text)
     if not isfinite(parsed):  # such as 1e999 and NaN
         raise ValueError(f"{text[:20]} is not a finite number")
     return parsed
 
 
-def _whole(text: str) -> int:
-    _number(text)
+def _parse_int(text: str) -> int:
+    _parse_float(text)
     return int(text)
 
 
 _HOOKS: dict[str, Any] = {
-    "object_pairs_hook": _object,
-    "parse_int": _whole,
-    "parse_float": _number,
-    "parse_constant": _number,
+    "object_pairs_hook": _parse_object,
+    "parse_int": _parse_int,
+    "parse_float": _parse_float,
+    "parse_constant": _parse_float,
 }
 
 
-def _no_json(reason: str) -> Problem:
-    return Problem(400, f"the body is not valid JSON: {reason}", "send an object")
+def _invalid_json(reason: str) -> HTTPProblem:
+    return HTTPProblem(400, f"the body is not valid JSON: {reason}", "send an object")

@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from syncpoint.coordinator.server.history import SPAN_MS, SPANS, Span
+from syncpoint.coordinator.server.history import BUCKET_COUNT, BUCKET_MS, TimeBucket
 
 WIDTH, HEIGHT = 600, 120
-RANGES = (20, 60, SPANS)
+RANGES = (20, 60, BUCKET_COUNT)
 """Possible chart widths in buckets. The smallest that fits is used, so short series are legible."""
 
 
-class Line(msgspec.Struct, frozen=True):
+class ChartSeries(msgspec.Struct, frozen=True):
     """One series of a chart. `name` is also its CSS class."""
 
     name: str
@@ -29,19 +29,19 @@ class Chart(msgspec.Struct, frozen=True):
     """
 
     title: str
-    lines: Sequence[Line]
+    lines: Sequence[ChartSeries]
     top: str
     step: float
     hints: Sequence[tuple[float, str]]
     is_empty: bool
 
 
-def charts(buckets: Sequence[Span]) -> list[Chart]:
+def build_charts(buckets: Sequence[TimeBucket]) -> list[Chart]:
     """Build the throughput, latency and in-doubt charts."""
-    return [_outcomes(buckets), _latency(buckets), _doubt(buckets)]
+    return [_throughput_chart(buckets), _latency_chart(buckets), _in_doubt_chart(buckets)]
 
 
-def _outcomes(buckets: Sequence[Span]) -> Chart:
+def _throughput_chart(buckets: Sequence[TimeBucket]) -> Chart:
     top = _round_up(
         max((bucket.committed + bucket.aborted + bucket.unknown for bucket in buckets), default=0)
     )
@@ -50,19 +50,21 @@ def _outcomes(buckets: Sequence[Span]) -> Chart:
     return Chart(
         "Throughput (transactions per 30 s)",
         [
-            Line("committed", _bars(totals, top), f"{sum(x.committed for x in buckets):,}"),
-            Line("aborted", _bars(not_committed, top), f"{sum(not_committed):,}"),
+            ChartSeries(
+                "committed", _bar_path(totals, top), f"{sum(x.committed for x in buckets):,}"
+            ),
+            ChartSeries("aborted", _bar_path(not_committed, top), f"{sum(not_committed):,}"),
         ],
         f"{top:,.0f}",
-        _step(buckets),
-        _hints(
+        _bucket_width(buckets),
+        _tooltips(
             buckets, lambda bucket: f"{bucket.committed:,} committed, {bucket.aborted:,} aborted"
         ),
         not any(totals),
     )
 
 
-def _latency(buckets: Sequence[Span]) -> Chart:
+def _latency_chart(buckets: Sequence[TimeBucket]) -> Chart:
     quantiles = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
     series = {
         name: [bucket.quantile(fraction) for bucket in buckets]
@@ -71,40 +73,40 @@ def _latency(buckets: Sequence[Span]) -> Chart:
     known = [value for values in series.values() for value in values if value is not None]
     top = _round_up(max(known, default=0.0) * 1000) / 1000
     lines = [
-        Line(name, _curve(values, top), shown_seconds(_last(values)))
+        ChartSeries(name, _line_path(values, top), format_duration(_last_value(values)))
         for name, values in series.items()
     ]
 
-    def describe(bucket: Span) -> str:
+    def describe(bucket: TimeBucket) -> str:
         return ", ".join(
-            f"{name} {shown_seconds(bucket.quantile(q))}" for name, q in quantiles.items()
+            f"{name} {format_duration(bucket.quantile(q))}" for name, q in quantiles.items()
         )
 
-    hints = _hints(buckets, describe)
+    hints = _tooltips(buckets, describe)
     title = "Latency"
-    return Chart(title, lines, shown_seconds(top), _step(buckets), hints, not known)
+    return Chart(title, lines, format_duration(top), _bucket_width(buckets), hints, not known)
 
 
-def _doubt(buckets: Sequence[Span]) -> Chart:
+def _in_doubt_chart(buckets: Sequence[TimeBucket]) -> Chart:
     values = [bucket.in_doubt for bucket in buckets]
     recovered = [bucket.recovered for bucket in buckets]
     top = _round_up(max([*values, *recovered], default=0))
     return Chart(
         "In doubt and recovered",
         [
-            Line("doubt", _bars(values, top), f"{values[-1] if values else 0:,}"),
-            Line("recovered", _curve(recovered, top), f"{sum(recovered):,}"),
+            ChartSeries("doubt", _bar_path(values, top), f"{values[-1] if values else 0:,}"),
+            ChartSeries("recovered", _line_path(recovered, top), f"{sum(recovered):,}"),
         ],
         f"{top:,.0f}",
-        _step(buckets),
-        _hints(
+        _bucket_width(buckets),
+        _tooltips(
             buckets, lambda bucket: f"{bucket.in_doubt:,} in doubt, {bucket.recovered:,} recovered"
         ),
         not any(values) and not any(recovered),
     )
 
 
-def shown_seconds(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """Format a duration in µs, ms or s."""
     if seconds is None:
         return "-"
@@ -115,7 +117,7 @@ def shown_seconds(seconds: float | None) -> str:
     return f"{seconds:.3g} s"
 
 
-def _last(values: Sequence[float | None]) -> float | None:
+def _last_value(values: Sequence[float | None]) -> float | None:
     return next((value for value in reversed(values) if value is not None), None)
 
 
@@ -129,48 +131,51 @@ def _round_up(value: float) -> float:
         top *= 10
 
 
-def minutes(buckets: Sequence[Span]) -> int:
+def chart_minutes(buckets: Sequence[TimeBucket]) -> int:
     """Return the chart's time range in minutes."""
-    return round(WIDTH / _step(buckets) * SPAN_MS / 60_000)
+    return round(WIDTH / _bucket_width(buckets) * BUCKET_MS / 60_000)
 
 
-def _step(buckets: Sequence[object]) -> float:
+def _bucket_width(buckets: Sequence[object]) -> float:
     return WIDTH / next(size for size in RANGES if len(buckets) <= size)
 
 
-def _place(buckets: Sequence[object], index: int) -> float:
+def _bucket_x(buckets: Sequence[object], index: int) -> float:
     """Return the x coordinate at which a bucket starts; the last bucket ends at the right edge."""
-    return WIDTH - (len(buckets) - index) * _step(buckets)
+    return WIDTH - (len(buckets) - index) * _bucket_width(buckets)
 
 
-def _bars(values: Sequence[float], top: float) -> str:
-    width = _step(values) * 0.8
+def _bar_path(values: Sequence[float], top: float) -> str:
+    width = _bucket_width(values) * 0.8
     return "".join(
-        f"M{_place(values, index):.1f} {HEIGHT}v{-value / top * HEIGHT:.1f}h{width:.1f}V{HEIGHT}z"
+        f"M{_bucket_x(values, index):.1f} "
+        f"{HEIGHT}v{-value / top * HEIGHT:.1f}h{width:.1f}V{HEIGHT}z"
         for index, value in enumerate(values)
         if value
     )
 
 
-def _curve(values: Sequence[float | None], top: float) -> str:
+def _line_path(values: Sequence[float | None], top: float) -> str:
     path, pen_is_up = [], True
     for index, value in enumerate(values):
         if value is None:
             pen_is_up = True
             continue
-        x, y = _place(values, index), HEIGHT - value / top * HEIGHT
+        x, y = _bucket_x(values, index), HEIGHT - value / top * HEIGHT
         path.append(f"{'M' if pen_is_up else 'L'}{x:.1f} {y:.1f}")
-        path.append(f"h{_step(values):.1f}")
+        path.append(f"h{_bucket_width(values):.1f}")
         pen_is_up = False
     return "".join(path)
 
 
-def _hints(buckets: Sequence[Span], describe: Callable[[Span], str]) -> list[tuple[float, str]]:
+def _tooltips(
+    buckets: Sequence[TimeBucket], describe: Callable[[TimeBucket], str]
+) -> list[tuple[float, str]]:
     return [
-        (_place(buckets, index), f"{_clock(bucket.at_ms)} UTC: {describe(bucket)}")
+        (_bucket_x(buckets, index), f"{_format_time(bucket.at_ms)} UTC: {describe(bucket)}")
         for index, bucket in enumerate(buckets)
     ]
 
 
-def _clock(at_ms: int) -> str:
+def _format_time(at_ms: int) -> str:
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%H:%M:%S")

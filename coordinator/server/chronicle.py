@@ -14,17 +14,21 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from syncpoint.coordinator.model import Outcome, TransactionId
-from syncpoint.coordinator.operating.picture import BranchView, State, View
-from syncpoint.coordinator.runtime.logs import message_of
+from syncpoint.coordinator.operating.picture import (
+    BranchView,
+    TransactionView,
+    TransactionViewState,
+)
+from syncpoint.coordinator.runtime.logs import get_raw_message
 
-TRANSACTIONS_MOST = 2_000
-MOMENTS_MOST = 60
+MAX_TRANSACTIONS = 2_000
+MAX_EVENTS = 60
 """Limit per transaction. The earliest events are kept because they show how it started."""
 
-_LOGGED = frozenset({"recovered", "complaint", "heuristic", "retry", "broken", "left"})
+_RECORDED_LOG_EVENTS = frozenset({"recovered", "complaint", "heuristic", "retry", "broken", "left"})
 
 
-class Moment(msgspec.Struct, frozen=True):
+class TimelineEvent(msgspec.Struct, frozen=True):
     """An event in a transaction's timeline; `by` is a participant, an operator, or empty."""
 
     at_ms: int
@@ -33,51 +37,60 @@ class Moment(msgspec.Struct, frozen=True):
     grave: bool = False
 
 
-class Chronicle(logging.Handler):
+class TimelineRecorder(logging.Handler):
     """Collects timelines, also as a handler on the `syncpoint` logger; evicts the oldest first."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
-        self._moments: OrderedDict[str, list[Moment]] = OrderedDict()
+        self._events: OrderedDict[str, list[TimelineEvent]] = OrderedDict()
 
-    def of(self, transaction: TransactionId) -> list[Moment]:
+    def get_events(self, transaction: TransactionId) -> list[TimelineEvent]:
         """Return a transaction's events in order."""
-        return list(self._moments.get(transaction, ()))
+        return list(self._events.get(transaction, ()))
 
     def emit(self, record: logging.LogRecord) -> None:
         """Record a log message that concerns a transaction."""
         transaction = getattr(record, "transaction", None)
-        if transaction is None or getattr(record, "what", None) not in _LOGGED:
+        if transaction is None or getattr(record, "what", None) not in _RECORDED_LOG_EVENTS:
             return
-        text = message_of(record).removeprefix(f"transaction {transaction}: ")
+        text = get_raw_message(record).removeprefix(f"transaction {transaction}: ")
         by = getattr(record, "participant", "")
         text = text.removeprefix(f"{by} ")  # the name is displayed separately
         grave = record.levelno >= logging.WARNING
-        self._note(transaction, Moment(int(record.created * 1000), text, by, grave))
+        self._append(transaction, TimelineEvent(int(record.created * 1000), text, by, grave))
 
-    def compare(self, previous: View | None, view: View, at_ms: int) -> None:
+    def record_changes(
+        self, previous: TransactionView | None, view: TransactionView, at_ms: int
+    ) -> None:
         """Record how a transaction has changed since the previous poll."""
-        for text, by in _changes(previous, view):
-            self._note(view.transaction, Moment(at_ms, text, by, view.state is State.NEEDS_PERSON))
+        for text, by in _describe_changes(previous, view):
+            self._append(
+                view.transaction,
+                TimelineEvent(at_ms, text, by, view.state is TransactionViewState.NEEDS_PERSON),
+            )
 
-    def ended(self, transaction: TransactionId, at_ms: int, outcome: Outcome | None) -> None:
+    def record_finished(
+        self, transaction: TransactionId, at_ms: int, outcome: Outcome | None
+    ) -> None:
         """Record that a transaction is no longer in flight or in doubt."""
-        if transaction in self._moments:
+        if transaction in self._events:
             text = "every branch has ended" + (f": {outcome}" if outcome else "")
-            self._note(transaction, Moment(at_ms, text))
+            self._append(transaction, TimelineEvent(at_ms, text))
 
-    def _note(self, transaction: str, event: Moment) -> None:
-        events = self._moments.setdefault(transaction, [])
+    def _append(self, transaction: str, event: TimelineEvent) -> None:
+        events = self._events.setdefault(transaction, [])
         if events and (events[-1].text, events[-1].by) == (event.text, event.by):
             return
-        if len(events) >= MOMENTS_MOST:
-            del events[MOMENTS_MOST // 2]
+        if len(events) >= MAX_EVENTS:
+            del events[MAX_EVENTS // 2]
         events.append(event)
-        if len(self._moments) > TRANSACTIONS_MOST:
-            self._moments.popitem(last=False)
+        if len(self._events) > MAX_TRANSACTIONS:
+            self._events.popitem(last=False)
 
 
-def _changes(previous: View | None, view: View) -> Iterator[tuple[str, str]]:
+def _describe_changes(
+    previous: TransactionView | None, view: TransactionView
+) -> Iterator[tuple[str, str]]:
     before = (
         {}
         if previous is None
@@ -100,7 +113,7 @@ def _key(branch: BranchView) -> tuple[str, str]:
     return branch.participant, branch.branch
 
 
-def merged(*timelines: Iterable[Moment]) -> list[Moment]:
+def merge_timelines(*timelines: Iterable[TimelineEvent]) -> list[TimelineEvent]:
     """Merge timelines in chronological order."""
     return sorted(
         (event for timeline in timelines for event in timeline), key=lambda event: event.at_ms

@@ -19,31 +19,31 @@ import uvicorn
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.access.entrance import Entrance
-from syncpoint.coordinator.server.access.limits import HEADERS_MAX
-from syncpoint.coordinator.server.access.patience import ImpatientProtocol
-from syncpoint.coordinator.server.app import make_app
-from syncpoint.coordinator.server.desk import Desk
-from syncpoint.coordinator.server.health import Health
-from syncpoint.coordinator.server.lra import Interface
+from syncpoint.coordinator.server.access.entrance import Authenticator
+from syncpoint.coordinator.server.access.limits import MAX_HEADER_BYTES
+from syncpoint.coordinator.server.access.patience import LimitedH11Protocol
+from syncpoint.coordinator.server.app import create_app
+from syncpoint.coordinator.server.desk import APIContext
+from syncpoint.coordinator.server.health import HealthMonitor
+from syncpoint.coordinator.server.lra import LRACoordinatorAPI
 from syncpoint.coordinator.server.principal import Principal
 
 logger = logging.getLogger("syncpoint.server")
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
-PAUSE_SECONDS = 1.0
-REQUEST_SECONDS_MAX = 2
+OPEN_RETRY_SECONDS = 1.0
+SHUTDOWN_GRACE_SECONDS = 2
 """Time allowed for in-progress requests to finish at shutdown."""
 
 
 async def run(
     coordinator: Coordinator,
     listener: socket.socket,
-    authenticator: Entrance,
+    authenticator: Authenticator,
     *,
     tls: ssl.SSLContext | None = None,
-    watcher: Principal | None = None,
-    lra: Interface | None = None,
+    terminal_user: Principal | None = None,
+    lra: LRACoordinatorAPI | None = None,
 ) -> None:
     """Run recovery for `coordinator` and serve HTTP on `listener` until a signal arrives.
 
@@ -56,19 +56,19 @@ async def run(
     Raises:
         ConfigurationError: Startup failed for a reason that waiting cannot fix.
     """
-    health = Health(coordinator)
-    context = Desk(coordinator, health, authenticator.folder.audit)
-    server = Server(make_app(context, authenticator, lra), tls)
+    health = HealthMonitor(coordinator)
+    context = APIContext(coordinator, health, authenticator.state_dir.audit)
+    server = DaemonHTTPServer(create_app(context, authenticator, lra), tls)
     serving = asyncio.create_task(server.serve(sockets=[listener]))
-    polling = asyncio.create_task(context.watcher.run())
+    polling = asyncio.create_task(context.poller.run())
     host, port = listener.getsockname()[:2]
     url = f"http{'s' if tls else ''}://{f'[{host}]' if ':' in host else host}:{port}"
     log_event(logger, logging.INFO, "listening", "listening on %s", url, url=url)
-    if watcher is not None and authenticator.loopback:
+    if terminal_user is not None and authenticator.loopback:
         # Print to the terminal only: logs are retained and may be read by others.
-        link = f"{url}{authenticator.link_once(watcher)}"
+        link = f"{url}{authenticator.create_login_link(terminal_user)}"
         print(f"To log in, open {link} (it works once, for ten minutes)", file=sys.stderr)
-    elif not authenticator.folder.tokens.all():
+    elif not authenticator.state_dir.tokens.all():
         message = (
             "no login token exists yet: create one with `syncpoint token create NAME --role "
             "operator`"
@@ -82,9 +82,9 @@ async def run(
         stopping = True
         task.cancel()
 
-    with _on_a_signal(stop):
+    with _handle_signals(stop):
         try:
-            await _open(coordinator, health)
+            await _open_coordinator(coordinator, health)
             if lra is not None:
                 lra.start(coordinator)
             await asyncio.wait({serving})
@@ -98,13 +98,13 @@ async def run(
             if lra is not None:
                 await lra.stop()
             await coordinator.close()
-            await context.watcher.close()
+            await context.poller.close()
             server.should_exit = True
             await serving
             log_event(logger, logging.INFO, "stopped", "has stopped")
 
 
-async def _open(coordinator: Coordinator, health: Health) -> None:
+async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> None:
     while True:
         try:
             await coordinator.open(tolerate_unreachable=True)
@@ -113,7 +113,7 @@ async def _open(coordinator: Coordinator, health: Health) -> None:
                 health.obstacle = reason = str(error)
                 message = "waiting for the decision log: %s"
                 log_event(logger, logging.WARNING, "waiting", message, reason, reason=reason)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(OPEN_RETRY_SECONDS)
         else:
             health.obstacle = ""
             # A coordinator that has sagas also runs them in this process.
@@ -122,7 +122,7 @@ async def _open(coordinator: Coordinator, health: Health) -> None:
 
 
 @contextmanager
-def _on_a_signal(stop: Callable[[], None]) -> Iterator[None]:
+def _handle_signals(stop: Callable[[], None]) -> Iterator[None]:
     """Call `stop` on the first signal, and let the second terminate the process."""
     loop = asyncio.get_running_loop()
     previous_handlers = {number: signal.getsignal(number) for number in SIGNALS}
@@ -145,21 +145,21 @@ def _on_a_signal(stop: Callable[[], None]) -> Iterator[None]:
             signal.signal(number, previous_handlers[number])
 
 
-class Server(uvicorn.Server):
+class DaemonHTTPServer(uvicorn.Server):
     """A uvicorn server that leaves signal handling and logging configuration to the daemon."""
 
     def __init__(self, app: object, tls: ssl.SSLContext | None) -> None:
         config = uvicorn.Config(
             app,  # type: ignore[arg-type]
-            http=ImpatientProtocol,
+            http=LimitedH11Protocol,
             ws="none",
             lifespan="off",
             log_config=None,
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            h11_max_incomplete_event_size=2 * HEADERS_MAX,
-            timeout_graceful_shutdown=REQUEST_SECONDS_MAX,
+            h11_max_incomplete_event_size=2 * MAX_HEADER_BYTES,
+            timeout_graceful_shutdown=SHUTDOWN_GRACE_SECONDS,
         )
         config.load()
         config.ssl = tls

@@ -12,15 +12,15 @@ from itertools import accumulate
 
 import msgspec
 
-from syncpoint.coordinator.engine.measures import BOUNDS
-from syncpoint.coordinator.members.base import Beat, Tally
+from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS
+from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
 
-SPAN_MS = 30_000
-SPANS = 120
+BUCKET_MS = 30_000
+BUCKET_COUNT = 120
 
 
-class Span(msgspec.Struct):
+class TimeBucket(msgspec.Struct):
     """Transactions that finished within one 30-second interval.
 
     `took` is a latency histogram with the bounds of the coordinator's stats. `in_doubt` is the peak
@@ -33,37 +33,37 @@ class Span(msgspec.Struct):
     unknown: int = 0
     recovered: int = 0
     in_doubt: int = 0
-    took: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
+    took: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BUCKET_BOUNDS) + 1))
 
     def quantile(self, fraction: float) -> float | None:
         """Return the latency quantile in seconds, or None if the bucket is empty."""
         return quantile(self.took, fraction)
 
 
-class History:
+class TimeSeries:
     """One hour of time buckets, oldest first."""
 
     def __init__(self) -> None:
-        self.spans: deque[Span] = deque(maxlen=SPANS)
-        self._last: dict[MemberId, Tally] = {}
+        self.spans: deque[TimeBucket] = deque(maxlen=BUCKET_COUNT)
+        self._last_counters: dict[MemberId, MemberCounters] = {}
 
-    def add(self, members: Mapping[MemberId, Beat], in_doubt: int, now_ms: int) -> None:
+    def add(self, members: Mapping[MemberId, Heartbeat], in_doubt: int, now_ms: int) -> None:
         """Add the members' counter deltas. A new member is counted from this call on."""
-        at_ms = now_ms - now_ms % SPAN_MS
+        at_ms = now_ms - now_ms % BUCKET_MS
         if self.spans and self.spans[-1].at_ms > at_ms:  # the clock was set back
             self.spans.clear()
         while not self.spans or self.spans[-1].at_ms < at_ms:
-            first = at_ms - SPAN_MS * (SPANS - 1)
-            following = self.spans[-1].at_ms + SPAN_MS if self.spans else at_ms
-            self.spans.append(Span(max(following, first)))
+            first = at_ms - BUCKET_MS * (BUCKET_COUNT - 1)
+            following = self.spans[-1].at_ms + BUCKET_MS if self.spans else at_ms
+            self.spans.append(TimeBucket(max(following, first)))
         bucket = self.spans[-1]
         bucket.in_doubt = max(bucket.in_doubt, in_doubt)
         for member, heartbeat in members.items():
-            _add(bucket, self._last.get(member, heartbeat.tally), heartbeat.tally)
-        self._last = {member: heartbeat.tally for member, heartbeat in members.items()}
+            _add_delta(bucket, self._last_counters.get(member, heartbeat.tally), heartbeat.tally)
+        self._last_counters = {member: heartbeat.tally for member, heartbeat in members.items()}
 
 
-def _add(bucket: Span, before: Tally, now: Tally) -> None:
+def _add_delta(bucket: TimeBucket, before: MemberCounters, now: MemberCounters) -> None:
     bucket.committed += max(now.committed - before.committed, 0)
     bucket.aborted += max(now.aborted - before.aborted, 0)
     bucket.unknown += max(now.unknown - before.unknown, 0)
@@ -78,9 +78,9 @@ def quantile(counts: Sequence[int], fraction: float) -> float | None:
     rank = sum(counts) * fraction
     if not rank:
         return None
-    edges = [0.0, *BOUNDS, BOUNDS[-1]]
+    edges = [0.0, *BUCKET_BOUNDS, BUCKET_BOUNDS[-1]]
     for index, cumulative in enumerate(accumulate(counts)):
         if cumulative >= rank:
             low, high = edges[index], edges[index + 1]
             return high - (high - low) * (cumulative - rank) / counts[index]
-    return BOUNDS[-1]
+    return BUCKET_BOUNDS[-1]

@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 BACKLOG = 128
 
 
-def tls(certificate: str, key: str) -> ssl.SSLContext | None:
+def create_server_tls_context(certificate: str, key: str) -> ssl.SSLContext | None:
     """Create a server TLS context from a certificate chain and key; None if neither is set.
 
     Raises:
@@ -33,7 +33,7 @@ def tls(certificate: str, key: str) -> ssl.SSLContext | None:
             ) from error
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(certificate, key, password=_no_password)
+        context.load_cert_chain(certificate, key, password=_reject_password)
     except (ssl.SSLError, ValueError) as error:
         raise ConfigurationError(
             f"the certificate {certificate} and the key {key} do not work together ({error}): "
@@ -42,7 +42,7 @@ def tls(certificate: str, key: str) -> ssl.SSLContext | None:
     return context
 
 
-def _no_password() -> str:
+def _reject_password() -> str:
     raise ValueError("the key has a password")
 
 
@@ -74,7 +74,7 @@ def listen(host: str, port: int, *, secure: bool = False) -> socket.socket:
     try:
         return socket.create_server(address, family=family, backlog=BACKLOG)
     except OSError as error:
-        raise ConfigurationError(_refusal(host, port, error)) from error
+        raise ConfigurationError(_describe_bind_error(host, port, error)) from error
 
 
 def is_loopback(listener: socket.socket) -> bool:
@@ -82,7 +82,7 @@ def is_loopback(listener: socket.socket) -> bool:
     return ip_address(str(listener.getsockname()[0])).is_loopback
 
 
-def _refusal(host: str, port: int, error: OSError) -> str:
+def _describe_bind_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port {port} of {host} is taken: stop the program that listens there, or give "

@@ -18,34 +18,34 @@ from starlette.routing import BaseRoute
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.addresses import LINK_BYTES_MAX, Allowed
-from syncpoint.coordinator.lra.caller import Caller, recovery_url
-from syncpoint.coordinator.lra.keeper import Keeper, run_of
-from syncpoint.coordinator.lra.model import LongRunningAction, Way
-from syncpoint.coordinator.lra.rules import Refused
+from syncpoint.coordinator.lra.addresses import MAX_LINK_BYTES, CallbackAllowlist
+from syncpoint.coordinator.lra.caller import CallbackClient, recovery_url
+from syncpoint.coordinator.lra.keeper import LRAManager, parse_run_id
+from syncpoint.coordinator.lra.model import LongRunningAction, LRAOutcome
+from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.coordinator.model import TransactionId, id_time_ms
-from syncpoint.coordinator.server.access.hosts import name_of
-from syncpoint.coordinator.server.access.limits import HEADERS_MAX
-from syncpoint.coordinator.server.access.routes import LRA_PATH, route, visitor_of
-from syncpoint.coordinator.server.audit import Audit
+from syncpoint.coordinator.server.access.hosts import parse_host_name
+from syncpoint.coordinator.server.access.limits import MAX_HEADER_BYTES
+from syncpoint.coordinator.server.access.routes import LRA_PATH, get_principal, route
+from syncpoint.coordinator.server.audit import AuditLog
 from syncpoint.coordinator.server.principal import Principal, Role
 from syncpoint.participants.lra import wire
 from syncpoint.participants.lra.tls import create_tls_context
-from syncpoint.participants.lra.wire import ActionStatus, Links, read_links, without_query
+from syncpoint.participants.lra.wire import ActionStatus, Links, parse_links, without_query
 
 VERSION = "1.2"
 """The Narayana API version assumed for clients that do not send one."""
 VERSION_WITH_202 = (2, 0)
-LIMIT_MS_MOST = 30 * 365 * 86_400_000
+MAX_TIME_LIMIT_MS = 30 * 365 * 86_400_000
 
-_ANYBODY = Principal("anybody (open_lra)", Role.APP, "token")
+_ANONYMOUS = Principal("anybody (open_lra)", Role.APP, "token")
 _APPENDED = re.compile(
     r"(?:/(?P<operation>close|cancel|remove|renew|status))?(?:\?TimeLimit=(?P<limit>[^?&/]*))?$"
 )
 _FORWARDED_PROTO = re.compile(r'^[^,]*?\bproto="?(\w+)', re.IGNORECASE)
 
 
-class Interface:
+class LRACoordinatorAPI:
     """The LRA coordinator endpoints of a daemon. `manager` is None until the log is open.
 
     `url` is the public base URL, if it differs from the request's. With `is_open`, clients need no
@@ -55,7 +55,7 @@ class Interface:
 
     def __init__(
         self,
-        audit: Audit,
+        audit: AuditLog,
         *,
         callbacks: Sequence[str] = (),
         url: str = "",
@@ -64,8 +64,8 @@ class Interface:
         ca: str = "",
         proxied_hosts: Collection[str] = (),
     ) -> None:
-        self.allowed = Allowed(callbacks, loopback=loopback)
-        self.keeper: Keeper | None = None
+        self.allowlist = CallbackAllowlist(callbacks, loopback=loopback)
+        self.manager: LRAManager | None = None
         self.is_open = is_open
         self._audit = audit
         self._url = url
@@ -74,12 +74,12 @@ class Interface:
 
     def start(self, coordinator: Coordinator) -> None:
         """Start serving requests and recovering abandoned LRAs."""
-        self.keeper = Keeper(coordinator, Caller(self.allowed, self._tls))
-        self.keeper.start()
+        self.manager = LRAManager(coordinator, CallbackClient(self.allowlist, self._tls))
+        self.manager.start()
 
     async def stop(self) -> None:
         """Stop the manager before the coordinator closes. Does nothing if it was never started."""
-        manager, self.keeper = self.keeper, None
+        manager, self.manager = self.manager, None
         if manager is not None:
             await manager.stop()
 
@@ -105,25 +105,30 @@ class Interface:
             ("PUT", action_path, self._put_action),
         ]
         return [
-            route(path, self._answer(endpoint), role=self._role(method), methods=[method])
+            route(
+                path,
+                self._wrap_endpoint(endpoint),
+                role=self._required_role(method),
+                methods=[method],
+            )
             for method, path, endpoint in table
         ]
 
-    def _role(self, method: str) -> Role | None:
+    def _required_role(self, method: str) -> Role | None:
         if self.is_open:
             return None
         return Role.READER if method == "GET" else Role.APP
 
-    def _answer(
-        self, endpoint: Callable[[Keeper, Request], Awaitable[Response]]
+    def _wrap_endpoint(
+        self, endpoint: Callable[[LRAManager, Request], Awaitable[Response]]
     ) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:
-            if self.keeper is None:
+            if self.manager is None:
                 response = Response("the daemon is waiting for its decision log: try again", 503)
             else:
                 try:
-                    response = await endpoint(self.keeper, request)
-                except Refused as rejection:
+                    response = await endpoint(self.manager, request)
+                except LRARequestError as rejection:
                     response = Response(str(rejection), rejection.status)
                 except ValueError as error:
                     response = Response(one_line(error), 400)
@@ -137,24 +142,26 @@ class Interface:
 
     # Endpoints for one LRA.
 
-    async def _start(self, manager: Keeper, request: Request) -> Response:
+    async def _start(self, manager: LRAManager, request: Request) -> Response:
         query = request.query_params
         lra = await manager.begin(
-            self._base(request), query.get("ClientID", ""), query.get("ParentLRA", ""),
-            _limit_ms(request),
+            self._base_url(request), query.get("ClientID", ""), query.get("ParentLRA", ""),
+            _parse_time_limit(request),
         )  # fmt: skip
         headers = {"Location": lra.id, wire.CONTEXT: lra.id}
-        return _text(request, "lraId", lra.id, 201, headers)
+        return _value_response(request, "lraId", lra.id, 201, headers)
 
-    async def _status(self, manager: Keeper, request: Request) -> Response:
-        return _text(request, "status", (await manager.find(_run(request))).lra.status)
+    async def _status(self, manager: LRAManager, request: Request) -> Response:
+        return _value_response(
+            request, "status", (await manager.find(_parse_run_id(request))).lra.status
+        )
 
-    async def _get_action(self, manager: Keeper, request: Request) -> Response:
+    async def _get_action(self, manager: LRAManager, request: Request) -> Response:
         if _appended(request, "operation") == "status":
             return await self._status(manager, request)
-        return _json(_as_data((await manager.find(_run(request))).lra))
+        return _json_response(_to_json((await manager.find(_parse_run_id(request))).lra))
 
-    async def _put_action(self, manager: Keeper, request: Request) -> Response:
+    async def _put_action(self, manager: LRAManager, request: Request) -> Response:
         endpoints = {
             "close": self._close,
             "cancel": self._cancel,
@@ -163,123 +170,136 @@ class Interface:
         }
         return await endpoints.get(_appended(request, "operation"), self._join)(manager, request)
 
-    async def _close(self, manager: Keeper, request: Request) -> Response:
-        return await self._end(manager, request, Way.CLOSE)
+    async def _close(self, manager: LRAManager, request: Request) -> Response:
+        return await self._end(manager, request, LRAOutcome.CLOSE)
 
-    async def _cancel(self, manager: Keeper, request: Request) -> Response:
-        return await self._end(manager, request, Way.CANCEL)
+    async def _cancel(self, manager: LRAManager, request: Request) -> Response:
+        return await self._end(manager, request, LRAOutcome.CANCEL)
 
-    async def _end(self, manager: Keeper, request: Request, outcome: Way) -> Response:
-        run, data = _run(request), request.headers.get(wire.DATA, "")
-        links = read_links(request.headers.get(wire.LINKS, "")) if data else Links()
+    async def _end(self, manager: LRAManager, request: Request, outcome: LRAOutcome) -> Response:
+        run, data = _parse_run_id(request), request.headers.get(wire.DATA, "")
+        links = parse_links(request.headers.get(wire.LINKS, "")) if data else Links()
         lra = await manager.end(run, outcome, links, data)
         if lra.is_ending and lra.way is not outcome:
-            raise Refused(412, f"{lra.id} cannot {outcome}: it is {lra.status}")
+            raise LRARequestError(412, f"{lra.id} cannot {outcome}: it is {lra.status}")
         if lra.is_ending:
-            status = 202 if _speaks_202(request) else 200
-            headers = {"Location": f"{self._base(request)}/{run}/status"} if status == 202 else {}
-            return _text(request, "status", lra.status, status, headers)
+            status = 202 if _supports_202(request) else 200
+            headers = (
+                {"Location": f"{self._base_url(request)}/{run}/status"} if status == 202 else {}
+            )
+            return _value_response(request, "status", lra.status, status, headers)
         if lra.way is not outcome:
-            raise Refused(404, f"{lra.id} has ended already: {lra.status}")
-        return _text(request, "status", lra.status)
+            raise LRARequestError(404, f"{lra.id} has ended already: {lra.status}")
+        return _value_response(request, "status", lra.status)
 
-    async def _renew(self, manager: Keeper, request: Request) -> Response:
-        run, limit_ms = _run(request), _limit_ms(request, needed=True)
+    async def _renew(self, manager: LRAManager, request: Request) -> Response:
+        run, limit_ms = _parse_run_id(request), _parse_time_limit(request, required=True)
         due_ms = manager.due_ms(limit_ms)
         await manager.change(run, lambda lra: rules.renew(lra, due_ms))
         return Response(run)
 
     # Endpoints for an LRA's participants.
 
-    async def _join(self, manager: Keeper, request: Request) -> Response:
-        links = await self._links(request)
-        run, data = _run(request), request.headers.get(wire.DATA, "")
-        due_ms = manager.due_ms(_limit_ms(request))
+    async def _join(self, manager: LRAManager, request: Request) -> Response:
+        links = await self._parse_links(request)
+        run, data = _parse_run_id(request), request.headers.get(wire.DATA, "")
+        due_ms = manager.due_ms(_parse_time_limit(request))
         previous_data = ""
 
         def join(lra: LongRunningAction) -> list[Any]:
             nonlocal previous_data
-            existing = rules.number_of(lra, links)
+            existing = rules.find_participant(lra, links)
             previous_data = "" if existing is None else lra.participants[existing].data
             return rules.join(lra, links, data, due_ms)
 
         lra = await manager.change(run, join)
-        number = rules.number_of(lra, links)
+        number = rules.find_participant(lra, links)
         assert number is not None
         url = recovery_url(lra, number)
         headers = {wire.RECOVERY: url, "Location": url}
         if previous_data:
             headers[wire.DATA] = previous_data
-        return _text(request, "recoveryUrl", url, 200, headers)
+        return _value_response(request, "recoveryUrl", url, 200, headers)
 
-    async def _links(self, request: Request) -> Links:
+    async def _parse_links(self, request: Request) -> Links:
         """Parse links from the header or body; raise `LRARequestError` if one may not be called."""
         header = ",".join(request.headers.getlist("link"))
-        links = read_links(header.strip() or await _read_body(request))
-        if any(len(url.encode()) > LINK_BYTES_MAX for url in msgspec.structs.astuple(links)):
-            raise Refused(413, f"a link may have {LINK_BYTES_MAX} bytes: put ids in it, not data")
+        links = parse_links(header.strip() or await _read_body(request))
+        if any(len(url.encode()) > MAX_LINK_BYTES for url in msgspec.structs.astuple(links)):
+            raise LRARequestError(
+                413, f"a link may have {MAX_LINK_BYTES} bytes: put ids in it, not data"
+            )
         if not (links.compensate or links.after):
-            raise Refused(
+            raise LRARequestError(
                 400, "a participant needs a `compensate` link, or an `after` link to only listen"
             )
         for url in links.urls:
-            if reason := self.allowed.why_not(url):
-                raise Refused(403, reason)
+            if reason := self.allowlist.rejection_reason(url):
+                raise LRARequestError(403, reason)
         return links
 
-    async def _leave(self, manager: Keeper, request: Request) -> Response:
-        run, text = _run(request), await _read_body(request)
+    async def _leave(self, manager: LRAManager, request: Request) -> Response:
+        run, text = _parse_run_id(request), await _read_body(request)
         suffix = text.rpartition(f"/recovery/{run}/")[2]
-        links = Links() if suffix.isdecimal() else read_links(text)
+        links = Links() if suffix.isdecimal() else parse_links(text)
 
         def leave(lra: LongRunningAction) -> list[Any]:
-            number = int(suffix) if suffix.isdecimal() else rules.number_of(lra, links)
+            number = int(suffix) if suffix.isdecimal() else rules.find_participant(lra, links)
             return rules.leave(lra, number)
 
         await manager.change(run, leave)
         return Response()
 
-    async def _participant(self, manager: Keeper, request: Request) -> Response:
-        lra = (await manager.find(_run(request))).lra
-        links, principal = lra.participants[_number(request, lra)].links, visitor_of(request)
+    async def _participant(self, manager: LRAManager, request: Request) -> Response:
+        lra = (await manager.find(_parse_run_id(request))).lra
+        links, principal = (
+            lra.participants[_parse_participant_number(request, lra)].links,
+            get_principal(request),
+        )
         if principal is None or not principal.may(Role.APP):
             links = Links(*map(without_query, msgspec.structs.astuple(links)))
         return Response(links.header)
 
-    async def _move(self, manager: Keeper, request: Request) -> Response:
-        links = await self._links(request)
-        run = _run(request)
-        lra = await manager.change(run, lambda lra: rules.move(lra, _number(request, lra), links))
-        return Response(recovery_url(lra, _number(request, lra)))
+    async def _move(self, manager: LRAManager, request: Request) -> Response:
+        links = await self._parse_links(request)
+        run = _parse_run_id(request)
+        lra = await manager.change(
+            run, lambda lra: rules.move(lra, _parse_participant_number(request, lra), links)
+        )
+        return Response(recovery_url(lra, _parse_participant_number(request, lra)))
 
     # Listing and recovery.
 
-    async def _list(self, manager: Keeper, request: Request) -> Response:
+    async def _list(self, manager: LRAManager, request: Request) -> Response:
         status_filter = request.query_params.get("Status", "")
         if status_filter and status_filter not in list(ActionStatus):
-            raise Refused(
+            raise LRARequestError(
                 400, f"{status_filter:.50} is not a status: use one of {', '.join(ActionStatus)}"
             )
         include_ended = status_filter in (ActionStatus.CLOSED, ActionStatus.CANCELLED)
-        actions = manager.all(ended_too=include_ended)
-        return await _all(actions, lambda lra: not status_filter or lra.status == status_filter)
+        actions = manager.all(include_ended=include_ended)
+        return await _list_response(
+            actions, lambda lra: not status_filter or lra.status == status_filter
+        )
 
-    async def _recover(self, manager: Keeper, request: Request) -> Response:
+    async def _recover(self, manager: LRAManager, request: Request) -> Response:
         await manager.scan()
-        return await _all(manager.all(ended_too=False), lambda lra: lra.has_tasks)
+        return await _list_response(
+            manager.all(include_ended=False), lambda lra: lra.has_pending_callbacks
+        )
 
-    async def _list_failed(self, manager: Keeper, request: Request) -> Response:
-        return await _all(manager.all(ended_too=False), lambda lra: lra.has_failed)
+    async def _list_failed(self, manager: LRAManager, request: Request) -> Response:
+        return await _list_response(manager.all(include_ended=False), lambda lra: lra.has_failed)
 
-    async def _acknowledge(self, manager: Keeper, request: Request) -> Response:
-        run, principal = _run(request), visitor_of(request) or _ANYBODY
+    async def _acknowledge(self, manager: LRAManager, request: Request) -> Response:
+        run, principal = _parse_run_id(request), get_principal(request) or _ANONYMOUS
         lra = (await manager.find(run)).lra
         rules.acknowledge(lra, principal.name)
         async with self._audit.action(principal, "forget-lra", run):
             await manager.change(run, lambda now: rules.acknowledge(now, principal.name))
         return Response(status_code=204)
 
-    def _base(self, request: Request) -> str:
+    def _base_url(self, request: Request) -> str:
         """Return the API's public base URL, which is the prefix of every LRA id."""
         if self._url:
             return self._url
@@ -299,7 +319,7 @@ class Interface:
             return scheme
         _, own_port = request.scope.get("server") or ("", None)
         is_direct = headers["host"].endswith(f":{own_port}")
-        is_proxied = name_of(headers["host"]) in self._proxied_hosts and not is_direct
+        is_proxied = parse_host_name(headers["host"]) in self._proxied_hosts and not is_direct
         return "https" if is_proxied else str(request.scope["scheme"])
 
 
@@ -316,29 +336,33 @@ def _appended(request: Request, part: str) -> str:
 async def _read_body(request: Request) -> str:
     """Read links from the body, which may be as large as a header."""
     body = await request.body()
-    if len(body) > HEADERS_MAX:
-        raise Refused(413, f"the links of a participant may have {HEADERS_MAX} bytes together")
+    if len(body) > MAX_HEADER_BYTES:
+        raise LRARequestError(
+            413, f"the links of a participant may have {MAX_HEADER_BYTES} bytes together"
+        )
     return body.decode().strip()
 
 
-def _run(request: Request) -> Any:
-    return run_of(str(request.path_params["lra"]))
+def _parse_run_id(request: Request) -> Any:
+    return parse_run_id(str(request.path_params["lra"]))
 
 
-def _number(request: Request, lra: LongRunningAction) -> int:
+def _parse_participant_number(request: Request, lra: LongRunningAction) -> int:
     number = int(request.path_params["number"])
     if number >= len(lra.participants) or lra.participants[number].nested:
-        raise Refused(404, f"no participant {number} has joined {lra.id}")
+        raise LRARequestError(404, f"no participant {number} has joined {lra.id}")
     return number
 
 
-def _limit_ms(request: Request, *, needed: bool = False) -> int:
+def _parse_time_limit(request: Request, *, required: bool = False) -> int:
     """Return the `TimeLimit` parameter in milliseconds; 0 means no limit."""
     text = request.query_params.get("TimeLimit", _appended(request, "limit")).strip()
-    if not text and not needed:
+    if not text and not required:
         return 0
-    if not text.isdecimal() or int(text) > LIMIT_MS_MOST:
-        raise Refused(400, f"TimeLimit is {text[:50]!r}: give whole milliseconds, 0 for no limit")
+    if not text.isdecimal() or int(text) > MAX_TIME_LIMIT_MS:
+        raise LRARequestError(
+            400, f"TimeLimit is {text[:50]!r}: give whole milliseconds, 0 for no limit"
+        )
     return int(text)
 
 
@@ -346,13 +370,13 @@ def _version(request: Request) -> str:
     return request.headers.get(wire.API_VERSION) or VERSION
 
 
-def _speaks_202(request: Request) -> bool:
+def _supports_202(request: Request) -> bool:
     major, _, minor = _version(request).partition(".")
     is_number = major.isdecimal() and minor.isdecimal()
     return is_number and (int(major), int(minor)) >= VERSION_WITH_202
 
 
-def _text(
+def _value_response(
     request: Request,
     name: str,
     value: str,
@@ -368,17 +392,17 @@ def _text(
     return Response(value, status, headers, media_type="text/plain")
 
 
-def _json(value: object) -> Response:
+def _json_response(value: object) -> Response:
     return Response(msgspec.json.encode(value), media_type="application/json")
 
 
-async def _all(
+async def _list_response(
     actions: AsyncIterator[LongRunningAction], predicate: Callable[[LongRunningAction], bool]
 ) -> Response:
-    return _json([_as_data(lra) async for lra in actions if predicate(lra)])
+    return _json_response([_to_json(lra) async for lra in actions if predicate(lra)])
 
 
-def _as_data(lra: LongRunningAction) -> dict[str, object]:
+def _to_json(lra: LongRunningAction) -> dict[str, object]:
     """Convert an LRA to the JSON fields that Narayana's clients read."""
     return {
         "lraId": lra.id,
@@ -386,8 +410,8 @@ def _as_data(lra: LongRunningAction) -> dict[str, object]:
         "clientId": lra.client,
         "status": lra.status,
         "topLevel": not lra.parent,
-        "recovering": lra.has_tasks,
-        "startTime": id_time_ms(TransactionId(run_of(lra.id))),
+        "recovering": lra.has_pending_callbacks,
+        "startTime": id_time_ms(TransactionId(parse_run_id(lra.id))),
         "finishTime": lra.due_ms,
         "httpStatus": 204 if lra.way is None else 200,
     }

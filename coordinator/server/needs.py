@@ -7,27 +7,27 @@ from urllib.parse import quote
 
 from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind
 from syncpoint.coordinator.model import TransactionId, Xid, id_time_ms
-from syncpoint.coordinator.operating.picture import Picture
+from syncpoint.coordinator.operating.picture import ClusterSnapshot
 from syncpoint.coordinator.operating.sagas import SagaView
-from syncpoint.coordinator.server.answers import Need, Needs
-from syncpoint.coordinator.server.watcher import Sight
+from syncpoint.coordinator.server.answers import AttentionItem, AttentionList
+from syncpoint.coordinator.server.watcher import PollResult
 
-_NEXT = {
+_NEXT_STEPS = {
     None: "Compare the databases, then give the branch the same outcome as the others.",
     "heuristic": "Compare the databases, repair them manually, then acknowledge the incident.",
 }
 
 
-def needs(poll: Sight) -> Needs:
+def list_attention_items(poll: PollResult) -> AttentionList:
     """List quarantined branches, heuristic outcomes, unreadable records and parked sagas."""
-    items = [] if poll.picture is None else list(_of_transactions(poll.picture))
-    items += [_of_saga(item) for item in poll.parked]
-    return Needs(sorted(items, key=lambda item: item.since_ms))
+    items = [] if poll.snapshot is None else list(_transaction_items(poll.snapshot))
+    items += [_saga_item(item) for item in poll.parked]
+    return AttentionList(sorted(items, key=lambda item: item.since_ms))
 
 
-def _of_transactions(snapshot: Picture) -> Iterator[Need]:
+def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
     for incident in snapshot.server_incidents:
-        yield Need(
+        yield AttentionItem(
             kind=incident_kind(incident),
             subject=incident.gid,
             where=incident.participant,
@@ -40,18 +40,18 @@ def _of_transactions(snapshot: Picture) -> Iterator[Need]:
         for incident in incidents:
             xid = Xid.parse(incident.gid)
             transaction = incident.gid if xid is None else xid.transaction
-            yield Need(
+            yield AttentionItem(
                 kind=str(incident.kind or "quarantined"),
                 subject=transaction,
                 where=incident.participant,
                 since_ms=incident.noticed_ms,
                 evidence=incident.evidence,
-                next=_NEXT[None if incident.kind is None else "heuristic"],
+                next=_NEXT_STEPS[None if incident.kind is None else "heuristic"],
                 page=f"/transactions/{transaction}",
             )
     for view in snapshot.views:
         if view.why_unreadable:
-            yield Need(
+            yield AttentionItem(
                 kind="unreadable record",
                 subject=view.transaction,
                 where="decision log",
@@ -62,8 +62,8 @@ def _of_transactions(snapshot: Picture) -> Iterator[Need]:
             )
 
 
-def _of_saga(view: SagaView) -> Need:
-    return Need(
+def _saga_item(view: SagaView) -> AttentionItem:
+    return AttentionItem(
         kind="parked saga" if not view.cause else "failed compensation",
         subject=view.saga,
         where=view.function,

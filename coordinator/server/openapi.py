@@ -12,56 +12,75 @@ import msgspec
 from syncpoint.coordinator.log.base import Word
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.model import Verdict
-from syncpoint.coordinator.operating.examining import ShownWaiter
-from syncpoint.coordinator.operating.finished import Which
-from syncpoint.coordinator.operating.locks import LockView, Waiting
-from syncpoint.coordinator.operating.next_step import Actor, Choice, Next
-from syncpoint.coordinator.operating.picture import BranchView, State
+from syncpoint.coordinator.operating.examining import BlockedSessionDetail
+from syncpoint.coordinator.operating.finished import StateFilter
+from syncpoint.coordinator.operating.locks import LockView, LockWaiter
+from syncpoint.coordinator.operating.next_step import (
+    IncidentChoice,
+    NextActor,
+    NextTransactionAction,
+)
+from syncpoint.coordinator.operating.picture import BranchView, TransactionViewState
 from syncpoint.coordinator.operating.sagas import SagaView
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.server.acting import Ask, AskMany, AskResolve
-from syncpoint.coordinator.server.acting_on_sagas import AskManySagas, AskSend, AskSkip
-from syncpoint.coordinator.server.answers import (
-    Alert,
-    Branch,
-    Bulk,
-    Change,
-    Checked,
-    Done,
-    Listed,
-    Locks,
-    LogStatus,
-    Member,
-    Members,
-    Need,
-    Needs,
-    News,
-    OneLock,
-    OneMember,
-    Option,
-    Overview,
-    Participant,
-    Planned,
-    Saga,
-    Sagas,
-    Settings,
-    Transaction,
-    Transactions,
-    Work,
+from syncpoint.coordinator.server.acting import (
+    ActionRequest,
+    BulkTransactionRequest,
+    ResolveRequest,
 )
-from syncpoint.coordinator.server.audit import AuditPage, Entry
-from syncpoint.coordinator.server.chronicle import Moment
-from syncpoint.coordinator.server.desk import ACTS, READS, Act, Nothing, Read, WantedAudit
-from syncpoint.coordinator.server.history import Span
+from syncpoint.coordinator.server.acting_on_sagas import (
+    BulkSagaRequest,
+    SendEventRequest,
+    SkipRequest,
+)
+from syncpoint.coordinator.server.answers import (
+    ActionResult,
+    Alert,
+    AttentionItem,
+    AttentionList,
+    AvailableAction,
+    BranchResponse,
+    BulkItemResult,
+    BulkResult,
+    ChangeEvent,
+    CheckReportResponse,
+    CheckResponse,
+    LockList,
+    LockResponse,
+    LogStatus,
+    MemberList,
+    MemberResponse,
+    MemberSummary,
+    MemberWorkState,
+    Overview,
+    ParticipantSummary,
+    SagaListResponse,
+    SagaResponse,
+    TransactionChange,
+    TransactionPage,
+    TransactionResponse,
+    TransactionSummary,
+)
+from syncpoint.coordinator.server.audit import AuditEntry, AuditPage
+from syncpoint.coordinator.server.chronicle import TimelineEvent
+from syncpoint.coordinator.server.desk import (
+    ACTION_ENDPOINTS,
+    QUERY_ENDPOINTS,
+    ActionEndpoint,
+    AuditQuery,
+    EmptyQuery,
+    QueryEndpoint,
+)
+from syncpoint.coordinator.server.history import TimeBucket
 from syncpoint.coordinator.server.principal import Role
-from syncpoint.coordinator.server.reading import Wanted
-from syncpoint.coordinator.server.sagas import WantedSagas
+from syncpoint.coordinator.server.reading import TransactionQuery
+from syncpoint.coordinator.server.sagas import SagaQuery
 from syncpoint.saga.family import Relative
-from syncpoint.saga.model import State as SagaState
+from syncpoint.saga.model import SagaState
 from syncpoint.saga.timeline import EventLine, Failure, Said, StepLine, Timeline
 from syncpoint.saga.timeline import Work as StepWork
 
-REFERENCES = "#/components/schemas/{name}"
+REF_TEMPLATE = "#/components/schemas/{name}"
 _REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')
 
 
@@ -76,69 +95,69 @@ class ProblemDetails(msgspec.Struct, frozen=True):
 
 
 PUBLISHED_NAMES: dict[type[Any], str] = {
-    Actor: "Actor",
+    NextActor: "Actor",
     Alert: "Alert",
-    Ask: "Ask",
-    AskMany: "AskMany",
-    AskManySagas: "AskManySagas",
-    AskResolve: "AskResolve",
-    AskSend: "AskSend",
-    AskSkip: "AskSkip",
+    ActionRequest: "Ask",
+    BulkTransactionRequest: "AskMany",
+    BulkSagaRequest: "AskManySagas",
+    ResolveRequest: "AskResolve",
+    SendEventRequest: "AskSend",
+    SkipRequest: "AskSkip",
     AuditPage: "AuditPage",
-    Branch: "Branch",
+    BranchResponse: "Branch",
     BranchView: "BranchView",
-    Bulk: "Bulk",
-    Change: "Change",
-    Checked: "Checked",
-    Choice: "Choice",
-    Done: "Done",
+    BulkResult: "Bulk",
+    TransactionChange: "Change",
+    CheckResponse: "Checked",
+    IncidentChoice: "Choice",
+    ActionResult: "Done",
     DrainOrder: "DrainOrder",
-    Entry: "Entry",
+    AuditEntry: "Entry",
     EventLine: "EventLine",
     Failure: "Failure",
     Finding: "Finding",
     Level: "Level",
-    Listed: "Listed",
+    TransactionSummary: "Listed",
     LockView: "LockView",
-    Locks: "Locks",
+    LockList: "Locks",
     LogStatus: "LogStatus",
-    Member: "Member",
-    Members: "Members",
-    Moment: "Moment",
-    Need: "Need",
-    Needs: "Needs",
-    News: "News",
-    Next: "Next",
-    Nothing: "Nothing",
-    OneLock: "OneLock",
-    OneMember: "OneMember",
-    Option: "Option",
+    MemberSummary: "Member",
+    MemberList: "Members",
+    TimelineEvent: "Moment",
+    AttentionItem: "Need",
+    AttentionList: "Needs",
+    ChangeEvent: "News",
+    NextTransactionAction: "Next",
+    EmptyQuery: "Nothing",
+    LockResponse: "OneLock",
+    MemberResponse: "OneMember",
+    AvailableAction: "Option",
     Overview: "Overview",
-    Participant: "Participant",
-    Planned: "Planned",
+    ParticipantSummary: "Participant",
+    BulkItemResult: "Planned",
     ProblemDetails: "ProblemDetails",
     Relative: "Relative",
     Role: "Role",
-    Saga: "Saga",
+    SagaResponse: "Saga",
     SagaView: "SagaView",
-    Sagas: "Sagas",
+    SagaListResponse: "Sagas",
     Said: "Said",
-    Settings: "Settings",
-    ShownWaiter: "ShownWaiter",
-    Span: "Span",
+    CheckReportResponse: "Settings",
+    BlockedSessionDetail: "ShownWaiter",
+    TimeBucket: "Span",
     StepLine: "StepLine",
     Timeline: "Timeline",
-    Transaction: "Transaction",
-    Transactions: "Transactions",
+    TransactionResponse: "Transaction",
+    TransactionPage: "Transactions",
     Verdict: "Verdict",
-    Waiting: "Waiting",
-    Wanted: "Wanted",
-    WantedAudit: "WantedAudit",
-    WantedSagas: "WantedSagas",
-    Which: "Which",
+    LockWaiter: "Waiting",
+    TransactionQuery: "Wanted",
+    AuditQuery: "WantedAudit",
+    SagaQuery: "WantedSagas",
+    StateFilter: "Which",
     Word: "Word",
-    State: "coordinator.operating.picture.State",
-    Work: "coordinator.server.answers.Work",
+    TransactionViewState: "coordinator.operating.picture.State",
+    MemberWorkState: "coordinator.server.answers.Work",
     SagaState: "saga.model.State",
     StepWork: "saga.timeline.Work",
 }
@@ -146,14 +165,16 @@ PUBLISHED_NAMES: dict[type[Any], str] = {
 
 
 @cache
-def document(prefix: str) -> dict[str, Any]:
+def build_openapi_document(prefix: str) -> dict[str, Any]:
     """Return the OpenAPI document for the API under `prefix`."""
     schemas = _schemas()[1]
     paths: dict[str, dict[str, Any]] = {}
-    for query_endpoint in READS:
-        paths.setdefault(_path(prefix, query_endpoint.path), {})["get"] = _reading(query_endpoint)
-    for action in ACTS:
-        paths.setdefault(_path(prefix, action.path), {})["post"] = _acting(action)
+    for query_endpoint in QUERY_ENDPOINTS:
+        paths.setdefault(_path(prefix, query_endpoint.path), {})["get"] = _query_operation(
+            query_endpoint
+        )
+    for action in ACTION_ENDPOINTS:
+        paths.setdefault(_path(prefix, action.path), {})["post"] = _action_operation(action)
     paths[f"{prefix}/events"] = {"get": _EVENTS}
     return {
         "openapi": "3.1.0",
@@ -178,11 +199,11 @@ def _path(prefix: str, path: str) -> str:
 @cache
 def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     """Return the reference to each type's schema, and the schemas by their published names."""
-    endpoints: list[Read | Act] = [*READS, *ACTS]
+    endpoints: list[QueryEndpoint | ActionEndpoint] = [*QUERY_ENDPOINTS, *ACTION_ENDPOINTS]
     types: list[type[Any]] = [*PUBLISHED_NAMES]
-    types += [endpoint.answers for endpoint in endpoints]
-    types += [endpoint.asks for endpoint in endpoints]
-    generated, components = msgspec.json.schema_components(types, ref_template=REFERENCES)
+    types += [endpoint.response_type for endpoint in endpoints]
+    types += [endpoint.request_type for endpoint in endpoints]
+    generated, components = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
     published: dict[str, str] = {}
     for cls, reference in zip(types, generated, strict=True):
         if name := PUBLISHED_NAMES.get(cls):
@@ -196,12 +217,12 @@ def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     return dict(zip(types, references, strict=True)), schemas
 
 
-def _operation(endpoint: Read | Act) -> dict[str, Any]:
+def _operation(endpoint: QueryEndpoint | ActionEndpoint) -> dict[str, Any]:
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"{(\w+)", endpoint.path)
     ]
-    content = {"application/json": {"schema": _schemas()[0][endpoint.answers]}}
+    content = {"application/json": {"schema": _schemas()[0][endpoint.response_type]}}
     return {
         "operationId": endpoint.name,
         "summary": endpoint.tells,
@@ -214,23 +235,25 @@ def _operation(endpoint: Read | Act) -> dict[str, Any]:
     }
 
 
-def _reading(query_endpoint: Read) -> dict[str, Any]:
+def _query_operation(query_endpoint: QueryEndpoint) -> dict[str, Any]:
     operation = _operation(query_endpoint)
     references, schemas = _schemas()
-    request_schema = schemas[references[query_endpoint.asks]["$ref"].rpartition("/")[2]]
+    request_schema = schemas[references[query_endpoint.request_type]["$ref"].rpartition("/")[2]]
     for name, field in request_schema.get("properties", {}).items():
-        operation["parameters"].append({"name": name, "in": "query", "schema": _plain(field)})
+        operation["parameters"].append(
+            {"name": name, "in": "query", "schema": _non_null_schema(field)}
+        )
     return operation
 
 
-def _plain(field: dict[str, Any]) -> dict[str, Any]:
+def _non_null_schema(field: dict[str, Any]) -> dict[str, Any]:
     """Remove the null alternative from a query parameter's schema; a URL cannot express null."""
     choices: list[dict[str, Any]] = field.get("anyOf", [field])
     return next(choice for choice in choices if choice.get("type") != "null")
 
 
-def _acting(action: Act) -> dict[str, Any]:
-    body = {"application/json": {"schema": _schemas()[0][action.asks]}}
+def _action_operation(action: ActionEndpoint) -> dict[str, Any]:
+    body = {"application/json": {"schema": _schemas()[0][action.request_type]}}
     return {**_operation(action), "requestBody": {"required": True, "content": body}}
 
 

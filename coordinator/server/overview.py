@@ -8,37 +8,41 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import Engine, now_ms
-from syncpoint.coordinator.engine.measures import Times
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.measures import Histogram
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import incident_kind, is_restore
 from syncpoint.coordinator.model import id_time_ms
-from syncpoint.coordinator.operating.picture import State, View, shown_age
-from syncpoint.coordinator.participant import Slotted
-from syncpoint.coordinator.server.answers import Alert, LogStatus, Overview, Participant
+from syncpoint.coordinator.operating.picture import (
+    TransactionView,
+    TransactionViewState,
+    format_age,
+)
+from syncpoint.coordinator.participant import PreparedSlotReporter
+from syncpoint.coordinator.server.answers import Alert, LogStatus, Overview, ParticipantSummary
 from syncpoint.coordinator.server.history import quantile
-from syncpoint.coordinator.server.members import members
-from syncpoint.coordinator.server.reading import listed
-from syncpoint.coordinator.server.watcher import Sight, Watcher
+from syncpoint.coordinator.server.members import list_members
+from syncpoint.coordinator.server.reading import summarize_transaction
+from syncpoint.coordinator.server.watcher import ClusterPoller, PollResult
 
-SLOTS_SHARE_MOST = 0.8
-LOG_SECONDS_MOST = 0.5
-IN_DOUBT_SECONDS_MOST = 60.0
-LONGEST_MOST = 6
+SLOT_USAGE_THRESHOLD = 0.8
+SLOW_LOG_SECONDS = 0.5
+IN_DOUBT_ALERT_SECONDS = 60.0
+MAX_LONGEST_WAITING = 6
 
 
-def overview(coordinator: Coordinator, poller: Watcher, obstacle: str) -> Overview:
+def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: str) -> Overview:
     """Build the overview; `obstacle` is why the daemon is not operational, or empty."""
-    poll = poller.sight
-    summaries = participants(coordinator, poll)
+    poll = poller.latest
+    summaries = list_participants(coordinator, poll)
     log = _log_status(coordinator, poll)
-    incidents = [] if poll.picture is None else poll.picture.server_incidents
+    incidents = [] if poll.snapshot is None else poll.snapshot.server_incidents
     alerts = [
-        *map(_of_server_incident, incidents),
-        *_of_daemon(poll, obstacle),
-        *_of_transactions(poll),
-        *_of_participants(summaries),
-        *_of_log(log),
+        *map(_server_incident_alert, incidents),
+        *_daemon_alerts(poll, obstacle),
+        *_transaction_alerts(poll),
+        *_participant_alerts(summaries),
+        *_log_alerts(log),
     ]
     oldest = poll.oldest_in_doubt
     return Overview(
@@ -47,39 +51,43 @@ def overview(coordinator: Coordinator, poller: Watcher, obstacle: str) -> Overvi
         healthy=not alerts,
         alerts=alerts,
         counts=poll.counts,
-        needs=poll.counts[State.NEEDS_PERSON] + len(poll.parked) + len(incidents),
-        oldest_in_doubt=None if oldest is None else listed(oldest),
-        longest=[listed(view) for view in _longest(poll)],
+        needs=poll.counts[TransactionViewState.NEEDS_PERSON] + len(poll.parked) + len(incidents),
+        oldest_in_doubt=None if oldest is None else summarize_transaction(oldest),
+        longest=[summarize_transaction(view) for view in _longest_waiting(poll)],
         participants=summaries,
-        members=members(coordinator, poll),
+        members=list_members(coordinator, poll),
         log=log,
         spans=list(poller.history.spans),
     )
 
 
-def _longest(poll: Sight) -> list[View]:
-    states = (State.NEEDS_PERSON, State.IN_DOUBT, State.IN_FLIGHT)
-    views: list[View] = []
+def _longest_waiting(poll: PollResult) -> list[TransactionView]:
+    states = (
+        TransactionViewState.NEEDS_PERSON,
+        TransactionViewState.IN_DOUBT,
+        TransactionViewState.IN_FLIGHT,
+    )
+    views: list[TransactionView] = []
     for state in states:
-        views += poll.oldest(state, LONGEST_MOST - len(views))
+        views += poll.oldest(state, MAX_LONGEST_WAITING - len(views))
     return views
 
 
-def participants(coordinator: Coordinator, poll: Sight) -> list[Participant]:
+def list_participants(coordinator: Coordinator, poll: PollResult) -> list[ParticipantSummary]:
     """Return the status of every configured participant, ordered by name."""
     open_participants = {} if coordinator.is_closed else coordinator.engine().participants
-    unreachable = coordinator.unreachable if poll.picture is None else poll.picture.unreachable
+    unreachable = coordinator.unreachable if poll.snapshot is None else poll.snapshot.unreachable
     summaries = []
     for participant in sorted(coordinator.participants, key=lambda participant: participant.name):
         opened = open_participants.get(participant.name)
-        slots = opened.prepared_slots if isinstance(opened, Slotted) else None
-        oldest = poll.oldest_left(participant.name)
+        slots = opened.prepared_slots if isinstance(opened, PreparedSlotReporter) else None
+        oldest = poll.oldest_in_doubt_at(participant.name)
         summaries.append(
-            Participant(
+            ParticipantSummary(
                 participant=participant.name,
                 kind=type(participant).__name__,
                 why_away=unreachable.get(participant.name, "" if opened else "it is not open yet"),
-                in_doubt=poll.left[participant.name],
+                in_doubt=poll.in_doubt_counts[participant.name],
                 oldest_seconds=None if oldest is None else oldest.age_seconds,
                 slots_used=None if slots is None else slots[0],
                 slots=None if slots is None else slots[1],
@@ -88,56 +96,56 @@ def participants(coordinator: Coordinator, poll: Sight) -> list[Participant]:
     return summaries
 
 
-def _log_status(coordinator: Coordinator, poll: Sight) -> LogStatus:
+def _log_status(coordinator: Coordinator, poll: PollResult) -> LogStatus:
     stats = coordinator.measures
-    engine: Engine | None = None if coordinator.is_closed else coordinator.engine()
-    counts = (stats.log.get("read") or Times()).counts
+    engine: TransactionEngine | None = None if coordinator.is_closed else coordinator.engine()
+    counts = (stats.log.get("read") or Histogram()).counts
     return LogStatus(
         coordinator.log_url.partition(":")[0],
         quantile(counts, 0.5),
         quantile(counts, 0.99),
         sum(stats.log_failures.values()),
-        0 if poll.picture is None else len(poll.picture.unreadable),
+        0 if poll.snapshot is None else len(poll.snapshot.unreadable),
         0 if engine is None else id_time_ms(engine.horizon),
     )
 
 
-def _of_daemon(poll: Sight, obstacle: str) -> Iterator[Alert]:
+def _daemon_alerts(poll: PollResult, obstacle: str) -> Iterator[Alert]:
     if problem := obstacle or poll.problem:
         yield Alert("not looking", f"This page shows old data: {problem}", "/", grave=True)
 
 
-def _of_server_incident(incident: Incident) -> Alert:
+def _server_incident_alert(incident: Incident) -> Alert:
     kind = incident_kind(incident)
     return Alert(kind, f"{incident.participant} was {kind}", "/needs", grave=is_restore(incident))
 
 
-def _of_transactions(poll: Sight) -> Iterator[Alert]:
+def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
     for count, noun in (
-        (poll.counts[State.NEEDS_PERSON], "transaction"),
+        (poll.counts[TransactionViewState.NEEDS_PERSON], "transaction"),
         (len(poll.parked), "saga"),
     ):
         if count:
             text = f"{count} {noun}{'s need' if count > 1 else ' needs'} attention"
             yield Alert("needs a person", text, "/needs", grave=True)
     oldest = poll.oldest_in_doubt
-    if oldest is not None and oldest.age_seconds > IN_DOUBT_SECONDS_MOST:
-        text = f"The oldest transaction in doubt began {shown_age(oldest.age_seconds)} ago"
+    if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
+        text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
         yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
 
 
-def _of_participants(summaries: list[Participant]) -> Iterator[Alert]:
+def _participant_alerts(summaries: list[ParticipantSummary]) -> Iterator[Alert]:
     for summary in summaries:
         if summary.why_away:
             text = f"{summary.participant} cannot be reached: {summary.why_away}"
             yield Alert("participant away", text, "/participants", grave=True)
-        if summary.slots and (summary.slots_used or 0) > SLOTS_SHARE_MOST * summary.slots:
+        if summary.slots and (summary.slots_used or 0) > SLOT_USAGE_THRESHOLD * summary.slots:
             text = f"{summary.participant} has {summary.slots_used} of {summary.slots} slots taken"
             yield Alert("slots", text, "/participants")
 
 
-def _of_log(log: LogStatus) -> Iterator[Alert]:
-    if (log.median_seconds or 0) > LOG_SECONDS_MOST:
+def _log_alerts(log: LogStatus) -> Iterator[Alert]:
+    if (log.median_seconds or 0) > SLOW_LOG_SECONDS:
         yield Alert("log slow", f"The decision log answers in {log.median_seconds:.1f} s", "/")
     if log.unreadable:
         text = f"{log.unreadable} records of the decision log cannot be read"

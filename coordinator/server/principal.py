@@ -31,7 +31,7 @@ class Role(StrEnum):
         return order.index(self) >= order.index(other)
 
 
-Way = Literal["token", "session", "terminal"]
+AuthMethod = Literal["token", "session", "terminal"]
 
 
 class Principal(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class Principal(msgspec.Struct, frozen=True):
 
     name: str
     role: Role
-    way: Way
+    way: AuthMethod
 
     def may(self, role: Role) -> bool:
         """Return whether the principal has `role` or a higher one."""

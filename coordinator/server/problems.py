@@ -8,12 +8,12 @@ from http import HTTPStatus
 import msgspec
 from starlette.responses import Response
 
-from syncpoint.coordinator.texts import escaped
+from syncpoint.coordinator.texts import escape_json
 
 MEDIA_TYPE = "application/problem+json"
 
 
-class Problem(Exception):
+class HTTPProblem(Exception):
     """An error that ends a request with an HTTP status.
 
     `detail` says what happened and `next_step` how to fix it; neither may contain secrets or
@@ -35,12 +35,12 @@ class Problem(Exception):
         self.detail = detail
         self.next_step = next_step
         self.headers = dict(headers or {})
-        self.more = extensions
+        self.extensions = extensions
 
 
-def changed(subject: str, version: str) -> Problem:
+def version_conflict(subject: str, version: str) -> HTTPProblem:
     """Return the 409 error for an action based on stale state; `version` is the current one."""
-    return Problem(
+    return HTTPProblem(
         409,
         f"{subject} has changed since you read it",
         "reload it and decide based on the current state",
@@ -48,7 +48,7 @@ def changed(subject: str, version: str) -> Problem:
     )
 
 
-def as_json(problem: Problem) -> Response:
+def problem_response(problem: HTTPProblem) -> Response:
     """Render a problem as an `application/problem+json` response."""
     fields = {
         "type": "about:blank",
@@ -56,8 +56,8 @@ def as_json(problem: Problem) -> Response:
         "status": problem.status,
         "detail": problem.detail,
         "next_step": problem.next_step,
-        **problem.more,
+        **problem.extensions,
     }
     body = msgspec.json.encode({name: value for name, value in fields.items() if value != ""})
-    text = escaped(body.decode())
+    text = escape_json(body.decode())
     return Response(text, problem.status, problem.headers, media_type=MEDIA_TYPE)

@@ -11,72 +11,89 @@ from functools import singledispatch
 from msgspec.structs import replace
 
 from syncpoint.coordinator.operating.sagas import SagaView
-from syncpoint.coordinator.server.answers import Need, Needs, Saga, Sagas, Transaction
+from syncpoint.coordinator.server.answers import (
+    AttentionItem,
+    AttentionList,
+    SagaListResponse,
+    SagaResponse,
+    TransactionResponse,
+)
 from syncpoint.saga.timeline import Failure, StepLine, Work
 
-HIDDEN = "shown to operators"
+REDACTED = "shown to operators"
 
 
 @singledispatch
-def redacted(response: object) -> object:
+def redact(response: object) -> object:
     """Return a copy of a response without application data."""
     return response
 
 
-@redacted.register
-def _(response: Transaction) -> Transaction:
-    return replace(response, blocked=[replace(x, query="", note=HIDDEN) for x in response.blocked])
+@redact.register
+def _(response: TransactionResponse) -> TransactionResponse:
+    return replace(
+        response, blocked=[replace(x, query="", note=REDACTED) for x in response.blocked]
+    )
 
 
-@redacted.register
-def _(response: Saga) -> Saga:
+@redact.register
+def _(response: SagaResponse) -> SagaResponse:
     line = replace(
         response.line,
-        steps=[_step(item) for item in response.line.steps],
-        result=None if response.line.result is None else HIDDEN,
-        cause=_kind(response.line.cause),
-        parked=_kind(response.line.parked),
-        progress=None if response.line.progress is None else HIDDEN,
-        events=[replace(item, value=HIDDEN, error="") for item in response.line.events],
+        steps=[_redact_step(item) for item in response.line.steps],
+        result=None if response.line.result is None else REDACTED,
+        cause=_strip_message(response.line.cause),
+        parked=_strip_message(response.line.parked),
+        progress=None if response.line.progress is None else REDACTED,
+        events=[replace(item, value=REDACTED, error="") for item in response.line.events],
     )
     return replace(response, line=line)
 
 
-@redacted.register
-def _(response: Sagas) -> Sagas:
-    return replace(response, sagas=[_view(item) for item in response.sagas])
+@redact.register
+def _(response: SagaListResponse) -> SagaListResponse:
+    return replace(response, sagas=[_redact_saga_view(item) for item in response.sagas])
 
 
-@redacted.register
-def _(response: Needs) -> Needs:
-    return replace(response, needs=[_need(item) for item in response.needs])
+@redact.register
+def _(response: AttentionList) -> AttentionList:
+    return replace(response, needs=[_redact_attention_item(item) for item in response.needs])
 
 
-def _kind(text: str) -> str:
+def _strip_message(text: str) -> str:
     """Return the kind of failure or the exception class, without the exception's message."""
     return text.partition(": ")[0].removesuffix(", last")
 
 
-def _step(line: StepLine) -> StepLine:
+def _redact_step(line: StepLine) -> StepLine:
     return replace(
         line,
-        arguments=HIDDEN,
-        result=None if line.result is None else HIDDEN,
-        error=_kind(line.error),
-        failures=_failures(line),
+        arguments=REDACTED,
+        result=None if line.result is None else REDACTED,
+        error=_strip_message(line.error),
+        failures=_redact_failures(line),
         compensation=line.compensation
-        and replace(line.compensation, failures=_failures(line.compensation)),
+        and replace(line.compensation, failures=_redact_failures(line.compensation)),
     )
 
 
-def _failures(work: Work) -> list[Failure]:
-    return [Failure(item.at_ms, _kind(item.error)) for item in work.failures]
+def _redact_failures(work: Work) -> list[Failure]:
+    return [Failure(item.at_ms, _strip_message(item.error)) for item in work.failures]
 
 
-def _view(view: SagaView) -> SagaView:
-    progress = None if view.progress is None else HIDDEN
-    return replace(view, parked=_kind(view.parked), cause=_kind(view.cause), progress=progress)
+def _redact_saga_view(view: SagaView) -> SagaView:
+    progress = None if view.progress is None else REDACTED
+    return replace(
+        view,
+        parked=_strip_message(view.parked),
+        cause=_strip_message(view.cause),
+        progress=progress,
+    )
 
 
-def _need(item: Need) -> Need:
-    return replace(item, evidence=_kind(item.evidence)) if item.page.startswith("/sagas/") else item
+def _redact_attention_item(item: AttentionItem) -> AttentionItem:
+    return (
+        replace(item, evidence=_strip_message(item.evidence))
+        if item.page.startswith("/sagas/")
+        else item
+    )

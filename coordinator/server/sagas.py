@@ -12,22 +12,22 @@ from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.operating import sagas as journals
 from syncpoint.coordinator.operating.sagas import (
-    MAY_HAVE_ENDED,
+    FINAL_STATES,
     PARKED,
-    Choice,
+    SagaChoice,
     SagaView,
-    every_run,
-    examine_saga,
-    view_saga,
+    build_saga_view,
+    describe_saga,
+    iter_runs,
 )
-from syncpoint.coordinator.server.answers import Option, Saga, Sagas
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.answers import AvailableAction, SagaListResponse, SagaResponse
+from syncpoint.coordinator.server.problems import HTTPProblem
 from syncpoint.saga.encoded_journal import with_payload_codec
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 from syncpoint.saga.timeline import Timeline
 
-LIMIT_MOST = 200
-RUNS_MOST = 2_000
+MAX_PAGE_SIZE = 200
+MAX_RUNS_SCANNED = 2_000
 """Maximum number of runs scanned for one page when a filter matches few of them."""
 
 
@@ -36,17 +36,19 @@ class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     state: str = ""
 
-    def has(self, view: SagaView) -> bool:
+    def matches(self, view: SagaView) -> bool:
         """Return whether a saga matches the filter."""
         return not self.state or view.is_in(self.state)
 
     def check(self) -> None:
         """Raise a 400 problem if the state is unknown."""
-        if self.state and self.state not in (PARKED, *State):
-            raise Problem(400, f"state is {self.state!r}", f"use {PARKED}, {', '.join(State)}")
+        if self.state and self.state not in (PARKED, *SagaState):
+            raise HTTPProblem(
+                400, f"state is {self.state!r}", f"use {PARKED}, {', '.join(SagaState)}"
+            )
 
 
-class WantedSagas(SagaFilter, frozen=True, kw_only=True):
+class SagaQuery(SagaFilter, frozen=True, kw_only=True):
     """Query for up to `limit` sagas; `after` is the last run of the previous page.
 
     `ended` includes the finished sagas that the log retains.
@@ -57,48 +59,48 @@ class WantedSagas(SagaFilter, frozen=True, kw_only=True):
     limit: int = 50
 
 
-async def opened(coordinator: Coordinator) -> journals.Sagas:
+async def get_saga_reader(coordinator: Coordinator) -> journals.SagaReader:
     """Return a reader for the daemon's saga journals; raise a 404 problem if the log has none."""
     engine = coordinator.engine()
     if not isinstance(engine.log, Journal):
         kind = coordinator.log_url.partition(":")[0]
-        raise Problem(404, f"a log of the kind {kind}: keeps no sagas", "use sqlite: or etcd:")
-    return journals.Sagas(
+        raise HTTPProblem(404, f"a log of the kind {kind}: keeps no sagas", "use sqlite: or etcd:")
+    return journals.SagaReader(
         with_payload_codec(engine.log, engine.payloads), await engine.members.alive()
     )
 
 
-async def list_sagas(coordinator: Coordinator, query: WantedSagas) -> Sagas:
+async def list_sagas(coordinator: Coordinator, query: SagaQuery) -> SagaListResponse:
     """Return a page of matching sagas in start order."""
     query.check()
-    reader = await opened(coordinator)
-    ended = query.ended or query.state in MAY_HAVE_ENDED
-    limit = min(max(query.limit, 1), LIMIT_MOST)
+    reader = await get_saga_reader(coordinator)
+    ended = query.ended or query.state in FINAL_STATES
+    limit = min(max(query.limit, 1), MAX_PAGE_SIZE)
     views: list[SagaView] = []
     after = RunId(str(query.after)) if query.after else None
-    for _ in range(RUNS_MOST // limit):
+    for _ in range(MAX_RUNS_SCANNED // limit):
         page = await reader.journal.sagas(after, limit, unended_only=not ended)
         for run in page.runs:
-            view = await view_saga(reader, run)
-            if query.has(view):
+            view = await build_saga_view(reader, run)
+            if query.matches(view):
                 views.append(view)
             after = run.start.run
             if len(views) == limit:
-                return Sagas(views, after)
+                return SagaListResponse(views, after)
         after = page.after
         if after is None:
-            return Sagas(views, None)
-    return Sagas(views, after)
+            return SagaListResponse(views, None)
+    return SagaListResponse(views, after)
 
 
-async def show_saga(coordinator: Coordinator, saga: str) -> Saga:
+async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
     """Return the full details of a saga."""
-    detail = await examine_saga(await opened(coordinator), saga)
+    detail = await describe_saga(await get_saga_reader(coordinator), saga)
     if detail is None:
-        raise Problem(
+        raise HTTPProblem(
             404, f"there is no saga {saga}", "it was never started, or has finished and was purged"
         )
-    return Saga(
+    return SagaResponse(
         saga=detail.run.start.saga,
         run=detail.run.start.run,
         function=detail.run.start.definition,
@@ -106,15 +108,15 @@ async def show_saga(coordinator: Coordinator, saga: str) -> Saga:
         began_ms=detail.began_ms,
         owner_alive=detail.owner_alive,
         line=detail.line,
-        options=[_option(choice, detail.line) for choice in detail.choices],
-        service=detail.service.shown if detail.service else "",
+        options=[_available_action(choice, detail.line) for choice in detail.choices],
+        service=detail.service.display_name if detail.service else "",
         waits_for=detail.waits_for,
         parent=detail.parent,
         children=detail.children,
     )
 
 
-_OPTIONS = {
+_ACTION_LABELS = {
     "resume": ("Resume", "retries the saga once you have fixed the cause"),
     "cancel": (
         "Cancel",
@@ -131,32 +133,32 @@ _OPTIONS = {
 }
 
 
-def _option(choice: Choice, timeline: Timeline) -> Option:
-    label, explanation = _OPTIONS[choice.verb]
+def _available_action(choice: SagaChoice, timeline: Timeline) -> AvailableAction:
+    label, explanation = _ACTION_LABELS[choice.verb]
     if not choice.step:
-        return Option(choice.verb, label, explanation)
+        return AvailableAction(choice.verb, label, explanation)
     name = next((step.name for step in timeline.steps if step.step == choice.step), choice.step)
-    return Option(choice.verb, label, f"{name}: {explanation}", {"step": choice.step})
+    return AvailableAction(choice.verb, label, f"{name}: {explanation}", {"step": choice.step})
 
 
-class Lookout:
+class SagaMonitor:
     """Tracks unfinished sagas across polls, re-reading only the journals that have grown."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._read: dict[RunId, tuple[int, SagaView]] = {}
+        self._cache: dict[RunId, tuple[int, SagaView]] = {}
 
     @property
-    def standing(self) -> frozenset[tuple[RunId, int]]:
+    def versions(self) -> frozenset[tuple[RunId, int]]:
         """The unfinished runs, each with the length of its journal."""
-        return frozenset((run, entries) for run, (entries, _) in self._read.items())
+        return frozenset((run, entries) for run, (entries, _) in self._cache.items())
 
     @property
     def running(self) -> Counter[str]:
         """The number of running sagas per member at the latest poll."""
-        return Counter(view.owner for _, view in self._read.values() if not view.parked)
+        return Counter(view.owner for _, view in self._cache.values() if not view.parked)
 
-    async def parked(self) -> list[SagaView]:
+    async def poll_parked(self) -> list[SagaView]:
         """Refresh all unfinished sagas and return the parked ones; none if the log has no journals.
 
         Raises:
@@ -165,12 +167,12 @@ class Lookout:
         engine = self._coordinator.engine()
         if not isinstance(engine.log, Journal):
             return []
-        reader = journals.Sagas(with_payload_codec(engine.log, engine.payloads), {})
+        reader = journals.SagaReader(with_payload_codec(engine.log, engine.payloads), {})
         cache: dict[RunId, tuple[int, SagaView]] = {}
-        async for run in every_run(reader, ended_too=False):
-            cached = self._read.get(run.start.run)
+        async for run in iter_runs(reader, include_ended=False):
+            cached = self._cache.get(run.start.run)
             if cached is None or cached[0] != run.entries:
-                cached = run.entries, await view_saga(reader, run)
+                cached = run.entries, await build_saga_view(reader, run)
             cache[run.start.run] = cached
-        self._read = cache
+        self._cache = cache
         return [view for _, view in cache.values() if view.parked]

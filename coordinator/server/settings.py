@@ -7,53 +7,56 @@ import time
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.operating.checking import check
+from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.participant import Level
-from syncpoint.coordinator.server.answers import Checked, Settings
-from syncpoint.coordinator.server.overview import participants
-from syncpoint.coordinator.server.watcher import Watcher
+from syncpoint.coordinator.server.answers import CheckReportResponse, CheckResponse
+from syncpoint.coordinator.server.overview import list_participants
+from syncpoint.coordinator.server.watcher import ClusterPoller
 
-FRESH_SECONDS = 30.0
+CACHE_SECONDS = 30.0
 
 
-class Checks:
+class CheckCache:
     """Cache of check results; each run opens a connection to every participant and the log."""
 
-    def __init__(self, coordinator: Coordinator, poller: Watcher) -> None:
+    def __init__(self, coordinator: Coordinator, poller: ClusterPoller) -> None:
         self._coordinator = coordinator
-        self._watcher = poller
-        self._found: Settings | None = None
-        self._until = 0.0
-        self._asking = asyncio.Lock()
+        self._poller = poller
+        self._cached: CheckReportResponse | None = None
+        self._expires_at = 0.0
+        self._lock = asyncio.Lock()
 
-    async def settings(self) -> Settings:
+    async def get_report(self) -> CheckReportResponse:
         """Return the cached findings, combined with each participant's latest status."""
-        async with self._asking:
-            if self._found is None or time.monotonic() > self._until:
-                self._found = await self._ask()
-                self._until = time.monotonic() + FRESH_SECONDS
-            cached = self._found
+        async with self._lock:
+            if self._cached is None or time.monotonic() > self._expires_at:
+                self._cached = await self._run_checks()
+                self._expires_at = time.monotonic() + CACHE_SECONDS
+            cached = self._cached
         statuses = {
-            item.participant: item for item in participants(self._coordinator, self._watcher.sight)
+            item.participant: item
+            for item in list_participants(self._coordinator, self._poller.latest)
         }
-        return Settings(
+        return CheckReportResponse(
             checked_ms=cached.checked_ms,
             must_change=cached.must_change,
             notes=cached.notes,
             checked=[
-                Checked(name=item.name, findings=item.findings, participant=statuses.get(item.name))
+                CheckResponse(
+                    name=item.name, findings=item.findings, participant=statuses.get(item.name)
+                )
                 for item in cached.checked
             ],
         )
 
-    async def _ask(self) -> Settings:
-        report = await check(self._coordinator)
-        return Settings(
+    async def _run_checks(self) -> CheckReportResponse:
+        report = await run_checks(self._coordinator)
+        return CheckReportResponse(
             checked_ms=now_ms(),
             must_change=report.count(Level.MUST_CHANGE),
             notes=report.count(Level.NOTE),
             checked=[
-                Checked(name=item.name, findings=item.findings)
+                CheckResponse(name=item.name, findings=item.findings)
                 for item in (report.log, *report.participants)
             ],
         )

@@ -15,18 +15,18 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
 from syncpoint.coordinator.stores.operations import (
-    Conditional,
-    Found,
     Get,
-    Operation,
-    Performed,
-    Register,
+    GetResult,
+    KVOperation,
+    KVTransaction,
+    KVTransactionResult,
+    PutIfAbsent,
 )
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 
-ANSWER_SECONDS = 5.0
+REQUEST_SECONDS = 5.0
 """Default time for which a failed request is retried. A leader election takes up to 2 s."""
-PAUSE_FIRST, PAUSE_MOST = 0.02, 0.25
+INITIAL_BACKOFF, MAX_BACKOFF = 0.02, 0.25
 
 
 class StoreRolledBack(ConfigurationError):
@@ -36,12 +36,12 @@ class StoreRolledBack(ConfigurationError):
         origin: The state of the store that a new client must confirm the finding against, if any.
     """
 
-    def __init__(self, cause: str, origin: Origin | None = None) -> None:
+    def __init__(self, cause: str, origin: StoreIdentity | None = None) -> None:
         super().__init__(cause)
         self.origin = origin
 
 
-class Limits(msgspec.Struct, frozen=True):
+class StoreLimits(msgspec.Struct, frozen=True):
     """The size limits of one transaction in a store.
 
     Attributes:
@@ -54,10 +54,10 @@ class Limits(msgspec.Struct, frozen=True):
     """
 
     operations: int = 128
-    each_counts: bool = False
+    counts_every_key: bool = False
     bytes: int = 1024 * 1024
     value_bytes: int = 1400 * 1024
-    steps: int = 1
+    concurrency: int = 1
     """The number of concurrent transactions per process that is worthwhile."""
 
     @property
@@ -68,29 +68,29 @@ class Limits(msgspec.Struct, frozen=True):
         requests and from the last key backwards. A transaction must be safe if it is interrupted
         after any of them.
         """
-        return self.each_counts
+        return self.counts_every_key
 
-    def size_of(self, txn: Operation) -> int:
+    def count_operations(self, txn: KVOperation) -> int:
         """Return how much of the operation limit a nested operation uses."""
-        if not isinstance(txn, Conditional):
-            return 2 if isinstance(txn, Register) and txn.rest else 1
-        if self.each_counts:
-            access = touched(txn)
-            return len(access.keys) + len(access.held)
+        if not isinstance(txn, KVTransaction):
+            return 2 if isinstance(txn, PutIfAbsent) and txn.extra_value else 1
+        if self.counts_every_key:
+            access = collect_access_set(txn)
+            return len(access.keys) + len(access.locked_ranges)
         return max(len(txn.compares), len(txn.then), len(txn.otherwise))
 
     def fits(self, size: int) -> bool:
         """Return whether a transaction of this size fits into a request along with its guards."""
-        return size <= self.operations - _AROUND
+        return size <= self.operations - _RESERVED_OPERATIONS
 
-    def parts(self, txns: Sequence[Conditional]) -> Iterator[Sequence[Conditional]]:
+    def split_batches(self, txns: Sequence[KVTransaction]) -> Iterator[Sequence[KVTransaction]]:
         """Group transactions into batches that each fit into one guarded outer transaction."""
-        batch: list[Conditional] = []
+        batch: list[KVTransaction] = []
         batch_size = 0
         for txn in txns:
-            size = self.size_of(txn)
-            combined_size = batch_size + size if self.each_counts else max(batch_size, size)
-            nested_count = 0 if self.each_counts else len(batch) + 1
+            size = self.count_operations(txn)
+            combined_size = batch_size + size if self.counts_every_key else max(batch_size, size)
+            nested_count = 0 if self.counts_every_key else len(batch) + 1
             if batch and not self.fits(combined_size + nested_count):
                 yield batch
                 batch, combined_size = [], size
@@ -100,10 +100,10 @@ class Limits(msgspec.Struct, frozen=True):
             yield batch
 
 
-_AROUND = 4
+_RESERVED_OPERATIONS = 4
 
 
-class KeyStore(Protocol):
+class KeyValueStore(Protocol):
     """A transactional key-value store. It is open on one event loop, and allows concurrent
     requests.
 
@@ -111,7 +111,7 @@ class KeyStore(Protocol):
     `LogFull` and `ConfigurationError` are raised without retry, because they need an operator.
     """
 
-    limits: Limits
+    limits: StoreLimits
 
     async def open(self) -> None:
         """Connect, and verify that transactions are permitted. Raises like a request."""
@@ -120,22 +120,22 @@ class KeyStore(Protocol):
         """Close the connections and fail the requests in progress. Idempotent."""
 
     async def perform(
-        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
-    ) -> Performed:
+        self, txn: KVTransaction, *, adds: bool = False, seconds: float | None = None
+    ) -> KVTransactionResult:
         """Execute a transaction, and retry it if the response is lost.
 
         A retry may see the writes of an earlier attempt. `adds` tells a store with a quota that the
         transaction makes it larger.
         """
 
-    async def perform_once(self, txn: Conditional, *, adds: bool = False) -> Performed:
+    async def perform_once(self, txn: KVTransaction, *, adds: bool = False) -> KVTransactionResult:
         """Execute a transaction without retry, for a caller with work to do between attempts."""
 
-    async def get(self, get: Get, *, seconds: float | None = None) -> Found:
+    async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
         """Read linearizably: return the state at some time after the call began."""
 
 
-class Origin(Protocol):
+class StoreIdentity(Protocol):
     """The identity that a store reports, used to detect a restore from a backup."""
 
     @property
@@ -150,6 +150,6 @@ class Origin(Protocol):
         """Return whether the store has all data of one that earlier reported these values."""
 
 
-def is_passing(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Return whether a retry may succeed. Other errors need an operator, or are bugs."""
     return isinstance(error, LogUnavailable) and not isinstance(error, LogFull)

@@ -13,7 +13,7 @@ from typing import Union
 import msgspec
 
 
-class Target(Enum):
+class CompareTarget(Enum):
     """The property of a key that a `Compare` tests."""
 
     VERSION = 0
@@ -22,7 +22,7 @@ class Target(Enum):
     VALUE = 3
 
 
-class Relation(Enum):
+class CompareOperator(Enum):
     """The operator of a `Compare`."""
 
     EQUAL = 0
@@ -39,8 +39,8 @@ class Compare(msgspec.Struct, frozen=True):
     """
 
     key: bytes
-    target: Target
-    relation: Relation
+    target: CompareTarget
+    relation: CompareOperator
     value: int | bytes
     end: bytes = b""
 
@@ -75,7 +75,7 @@ class Delete(msgspec.Struct, frozen=True):
     end: bytes = b""
 
 
-class Conditional(msgspec.Struct, frozen=True):
+class KVTransaction(msgspec.Struct, frozen=True):
     """An atomic transaction: `then` runs if all comparisons hold, and `otherwise` if not.
 
     Transactions can be nested, and each evaluates its own comparisons. The server rejects a request
@@ -85,11 +85,11 @@ class Conditional(msgspec.Struct, frozen=True):
     """
 
     compares: tuple[Compare, ...] = ()
-    then: tuple[Operation, ...] = ()
-    otherwise: tuple[Operation, ...] = ()
+    then: tuple[KVOperation, ...] = ()
+    otherwise: tuple[KVOperation, ...] = ()
 
 
-class Register(msgspec.Struct, frozen=True, gc=False):
+class PutIfAbsent(msgspec.Struct, frozen=True, gc=False):
     """A write of `key` if it does not exist, together with `extra_value` under `extra_key`.
 
     Equivalent to a `KVTransaction` but cheaper, which matters at thousands per second. An empty
@@ -98,14 +98,14 @@ class Register(msgspec.Struct, frozen=True, gc=False):
 
     key: bytes
     value: bytes
-    beside: bytes = b""
-    rest: bytes = b""
+    extra_key: bytes = b""
+    extra_value: bytes = b""
 
 
-Operation = Union[Put, Get, Delete, Conditional, Register]  # noqa: UP007
+KVOperation = Union[Put, Get, Delete, KVTransaction, PutIfAbsent]  # noqa: UP007
 
 
-class Pair(msgspec.Struct, frozen=True):
+class KeyValue(msgspec.Struct, frozen=True):
     """A stored key and value, with the revisions at which it was created and last modified."""
 
     key: bytes
@@ -115,33 +115,33 @@ class Pair(msgspec.Struct, frozen=True):
     version: int
 
 
-class Written(msgspec.Struct, frozen=True):
+class PutResult(msgspec.Struct, frozen=True):
     """The result of a `Put`."""
 
 
-class Found(msgspec.Struct, frozen=True):
+class GetResult(msgspec.Struct, frozen=True):
     """The result of a `Get`. `count` covers all keys in the range, regardless of the limit."""
 
-    pairs: tuple[Pair, ...]
+    pairs: tuple[KeyValue, ...]
     count: int
     more: bool
 
 
-class Deleted(msgspec.Struct, frozen=True):
+class DeleteResult(msgspec.Struct, frozen=True):
     """The result of a `Delete`."""
 
     count: int
 
 
-class Performed(msgspec.Struct, frozen=True):
+class KVTransactionResult(msgspec.Struct, frozen=True):
     """The result of a `KVTransaction`: the branch taken, and the result of each operation in it.
 
     `revision` is the store's revision after the transaction. Only the outermost result has one.
     """
 
     succeeded: bool
-    answers: tuple[Reply, ...]
+    results: tuple[OperationResult, ...]
     revision: int = 0
 
 
-Reply = Union[Written, Found, Deleted, Performed]  # noqa: UP007
+OperationResult = Union[PutResult, GetResult, DeleteResult, KVTransactionResult]  # noqa: UP007

@@ -14,29 +14,29 @@ from collections.abc import Mapping
 import msgspec
 
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
-from syncpoint.coordinator.stores.base import Limits, StoreRolledBack
+from syncpoint.coordinator.stores.base import StoreLimits, StoreRolledBack
 from syncpoint.coordinator.stores.operations import (
-    Conditional,
-    Found,
-    Pair,
-    Performed,
-    Register,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    KVTransactionResult,
+    PutIfAbsent,
 )
-from syncpoint.coordinator.stores.place import Place
+from syncpoint.coordinator.stores.place import StoreURL
 from syncpoint.coordinator.stores.retrying import RetryingStore
-from syncpoint.coordinator.stores.snapshot import Snapshot, Touched, touched
+from syncpoint.coordinator.stores.snapshot import AccessSet, KVSnapshot, collect_access_set
 
-_CONFLICT_SECONDS_MOST = 0.02
+_MAX_CONFLICT_BACKOFF = 0.02
 
 
-class Seen(msgspec.Struct, frozen=True):
+class VersionedKey(msgspec.Struct, frozen=True):
     """A key as it was read, with the `cas_version` that the store compares to detect a change.
 
     A negative `cas_version` means that only the name was listed, so the revisions are unknown.
     """
 
-    pair: Pair
-    mark: int
+    pair: KeyValue
+    cas_version: int
     parts: tuple[str, ...] = ()
     """The names of the separately stored parts of a large value."""
 
@@ -44,30 +44,32 @@ class Seen(msgspec.Struct, frozen=True):
 class OptimisticStore(RetryingStore):
     """A `KeyValueStore` built on the subclass's `_read_snapshot` and `_compare_and_write`."""
 
-    limits: Limits
+    limits: StoreLimits
 
-    def __init__(self, url: Place, *, request_seconds: float | None = None) -> None:
+    def __init__(self, url: StoreURL, *, request_seconds: float | None = None) -> None:
         super().__init__(request_seconds)
-        self.place = url
+        self.url = url
         self._horizon = f"{url.prefix}/horizon".encode()
-        self._compared: dict[bytes, Seen] = {}
+        self._compared: dict[bytes, VersionedKey] = {}
         """Cache of the few keys that guard the insertion of new records."""
         self._members = f"{url.prefix}/member/".encode()
         self._revisions: Mapping[bytes, int] = {}
         """Last seen revisions of the horizon and the heartbeats. Only a restore lowers them."""
 
     @abstractmethod
-    async def _look(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _read_snapshot(
+        self, access: AccessSet, seconds: float
+    ) -> Mapping[bytes, VersionedKey]:
         """Read all keys and ranges of a transaction from one snapshot.
 
         A range that is only read may be truncated at its limit plus one. Raises `LogUnavailable`.
         """
 
     @abstractmethod
-    async def _change(
+    async def _compare_and_write(
         self,
-        unchanged: Mapping[bytes, Seen | None],
-        changed: Mapping[bytes, Pair | None],
+        unchanged: Mapping[bytes, VersionedKey | None],
+        changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
         """Atomically write `changed` if the keys in `unchanged` are still as they were read.
@@ -81,33 +83,33 @@ class OptimisticStore(RetryingStore):
             LogUnavailable: The write may or may not have been applied.
         """
 
-    async def _load(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _load(self, access: AccessSet, seconds: float) -> Mapping[bytes, VersionedKey]:
         """Call `_read_snapshot`. A subclass that encodes values decodes them here."""
-        return await self._look(access, seconds)
+        return await self._read_snapshot(access, seconds)
 
     async def _commit(
         self,
-        unchanged: Mapping[bytes, Seen | None],
-        changed: Mapping[bytes, Pair | None],
+        unchanged: Mapping[bytes, VersionedKey | None],
+        changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
         """Call `_compare_and_write`. A subclass that encodes values does so here."""
-        return await self._change(unchanged, changed, seconds)
+        return await self._compare_and_write(unchanged, changed, seconds)
 
-    async def _attempt(self, txn: Conditional, seconds: float) -> Performed:
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         clock = asyncio.get_running_loop().time
         deadline, backoff = clock() + seconds, 0.001
-        access = touched(txn)
-        entries = self._guess(txn)
+        access = collect_access_set(txn)
+        entries = self._cached_snapshot(txn)
         while True:
             if entries is None:
                 # Reads overlap, so compare only with those that ended before this one began.
                 revisions = self._revisions
                 entries = await self._load(access, deadline - clock())
                 self._check_revisions(revisions, entries)
-                self._remember(txn, entries)
-            snapshot = Snapshot({key: entry.pair for key, entry in entries.items()}, {})
-            result = snapshot.perform(txn, _NEW)
+                self._cache_compared_keys(txn, entries)
+            snapshot = KVSnapshot({key: entry.pair for key, entry in entries.items()}, {})
+            result = snapshot.perform(txn, _PENDING_REVISION)
             if not snapshot.changed:
                 return result
             unchanged = {key: entries.get(key) for key in access.keys | snapshot.changed.keys()}
@@ -120,14 +122,14 @@ class OptimisticStore(RetryingStore):
                     "write to the decision log timed out after repeated compare-and-set conflicts"
                 )
             await asyncio.sleep(random.uniform(0, backoff))
-            backoff = min(backoff * 2, _CONFLICT_SECONDS_MOST)
+            backoff = min(backoff * 2, _MAX_CONFLICT_BACKOFF)
 
     async def _write(
         self,
-        txn: Conditional,
-        access: Touched,
-        unchanged: dict[bytes, Seen | None],
-        changed: dict[bytes, Pair | None],
+        txn: KVTransaction,
+        access: AccessSet,
+        unchanged: dict[bytes, VersionedKey | None],
+        changed: dict[bytes, KeyValue | None],
         deadline: float,
     ) -> int | None:
         """Apply a transaction. All its single keys are written or compared in one atomic request.
@@ -138,7 +140,7 @@ class OptimisticStore(RetryingStore):
         clock, maximum = asyncio.get_running_loop().time, self.limits.operations
         if len(access.keys) > maximum:
             raise ProtocolError(
-                f"a write of {len(access.keys)} keys exceeds the limit of {maximum} in {self.place}"
+                f"a write of {len(access.keys)} keys exceeds the limit of {maximum} in {self.url}"
             )
         guards = {
             compare.key: unchanged[compare.key] for compare in txn.compares if not compare.end
@@ -153,64 +155,72 @@ class OptimisticStore(RetryingStore):
                 return revision
         return await self._commit(unchanged, changed, deadline - clock())
 
-    def _guess(self, txn: Conditional) -> Mapping[bytes, Seen] | None:
+    def _cached_snapshot(self, txn: KVTransaction) -> Mapping[bytes, VersionedKey] | None:
         """Return the cached guard keys if the transaction only inserts new records, else None.
 
         Such a transaction needs no read: its write fails if a record exists or a guard has changed.
         """
-        if not txn.then or not all(isinstance(operation, Register) for operation in txn.then):
+        if not txn.then or not all(isinstance(operation, PutIfAbsent) for operation in txn.then):
             return None
         keys = [operation.key for operation in txn.compares]
         if not all(key in self._compared for key in keys):
             return None
         return {key: self._compared[key] for key in keys}
 
-    def _remember(self, txn: Conditional, entries: Mapping[bytes, Seen]) -> None:
+    def _cache_compared_keys(
+        self, txn: KVTransaction, entries: Mapping[bytes, VersionedKey]
+    ) -> None:
         self._compared |= {
             compare.key: entries[compare.key] for compare in txn.compares if compare.key in entries
         }
 
-    def _check_revisions(self, before: Mapping[bytes, int], entries: Mapping[bytes, Seen]) -> None:
+    def _check_revisions(
+        self, before: Mapping[bytes, int], entries: Mapping[bytes, VersionedKey]
+    ) -> None:
         """Raise `StoreRolledBack` if a regularly rewritten key has an older revision again."""
         revisions = {
             key: entry.pair.modified
             for key, entry in entries.items()
-            if entry.mark >= 0 and (key == self._horizon or key.startswith(self._members))
+            if entry.cas_version >= 0 and (key == self._horizon or key.startswith(self._members))
         }
         if any(revision < before.get(key, 0) for key, revision in revisions.items()):
             raise StoreRolledBack(
-                f"{self.place} was restored from a backup while this process used it"
+                f"{self.url} was restored from a backup while this process used it"
             )
         if revisions:
             self._revisions = revisions
 
 
-_NEW = -1
+_PENDING_REVISION = -1
 """Placeholder for the revision of a transaction's writes until the store reports it."""
 
 
-def _with_revision(result: Performed, revision: int) -> Performed:
+def _with_revision(result: KVTransactionResult, revision: int) -> KVTransactionResult:
     """Fill in the revision wherever a transaction read its own writes."""
     results = tuple(
         _with_revision(nested, revision)
-        if isinstance(nested, Performed)
-        else _found(nested, revision)
-        if isinstance(nested, Found)
+        if isinstance(nested, KVTransactionResult)
+        else _get_result_with_revision(nested, revision)
+        if isinstance(nested, GetResult)
         else nested
-        for nested in result.answers
+        for nested in result.results
     )
-    return Performed(result.succeeded, results, revision)
+    return KVTransactionResult(result.succeeded, results, revision)
 
 
-def _found(result: Found, revision: int) -> Found:
-    if all(pair.modified != _NEW for pair in result.pairs):
+def _get_result_with_revision(result: GetResult, revision: int) -> GetResult:
+    if all(pair.modified != _PENDING_REVISION for pair in result.pairs):
         return result
     pairs = (
         pair
-        if pair.modified != _NEW
-        else Pair(
-            pair.key, pair.value, pair.created if pair.created != _NEW else revision, revision, 1
+        if pair.modified != _PENDING_REVISION
+        else KeyValue(
+            pair.key,
+            pair.value,
+            pair.created if pair.created != _PENDING_REVISION else revision,
+            revision,
+            1,
         )
         for pair in result.pairs
     )
-    return Found(tuple(pairs), result.count, result.more)
+    return GetResult(tuple(pairs), result.count, result.more)

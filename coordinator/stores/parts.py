@@ -15,9 +15,9 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.stores.operations import Conditional, Get, Pair, Put
-from syncpoint.coordinator.stores.optimistic import OptimisticStore, Seen
-from syncpoint.coordinator.stores.snapshot import Touched, touched
+from syncpoint.coordinator.stores.operations import Get, KeyValue, KVTransaction, Put
+from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKey
+from syncpoint.coordinator.stores.snapshot import AccessSet, collect_access_set
 
 INLINE = b"="
 """First byte of a stored value that is complete."""
@@ -54,21 +54,23 @@ class ChunkedStore(OptimisticStore):
 
     async def list_parts(self) -> list[str]:
         """Return the names of all parts."""
-        return await self._until(self._seconds, self._list_parts)
+        return await self._retry(self._request_seconds, self._list_parts)
 
     async def delete_parts(self, names: Sequence[str]) -> None:
         """Delete parts that no key refers to, and that no write in progress can refer to."""
-        await self._until(self._seconds, lambda seconds: self._delete_parts(names, seconds))
+        await self._retry(self._request_seconds, lambda seconds: self._delete_parts(names, seconds))
 
     async def read_part_names(self, gets: Sequence[Get]) -> dict[bytes, tuple[str, ...]]:
         """Return the names of the parts of each key found, and possibly of neighbouring keys."""
-        access = touched(Conditional(then=tuple(gets)))
-        stored = await self._until(self._seconds, lambda seconds: self._look(access, seconds))
+        access = collect_access_set(KVTransaction(then=tuple(gets)))
+        stored = await self._retry(
+            self._request_seconds, lambda seconds: self._read_snapshot(access, seconds)
+        )
         return {key: _parse_part_names(entry.pair.value) for key, entry in stored.items()}
 
     async def fence_writers(self) -> None:
         """Make every write whose parts exist by now start over, unless it has been applied."""
-        await self.perform(Conditional(then=(Put(self._epoch_key, secrets.token_bytes(8)),)))
+        await self.perform(KVTransaction(then=(Put(self._epoch_key, secrets.token_bytes(8)),)))
 
     def parse_owner(self, name: str) -> bytes | None:
         """Return the key that a part was written for; None for the digests of release 0.2.0."""
@@ -77,17 +79,17 @@ class ChunkedStore(OptimisticStore):
 
     @property
     def _key_prefix(self) -> bytes:
-        return f"{self.place.prefix}/".encode()
+        return f"{self.url.prefix}/".encode()
 
     @property
     def _epoch_key(self) -> bytes:
         return self._key_prefix + b"part-epoch"
 
-    async def _load(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _load(self, access: AccessSet, seconds: float) -> Mapping[bytes, VersionedKey]:
         incomplete: set[tuple[str, ...]] = set()
         while True:
-            seen: dict[bytes, Seen] = {}
-            for key, entry in (await self._look(access, seconds)).items():
+            seen: dict[bytes, VersionedKey] = {}
+            for key, entry in (await self._read_snapshot(access, seconds)).items():
                 names = _parse_part_names(entry.pair.value)
                 value = b"" if names else entry.pair.value[1:]
                 if names and access.needs_value(key):
@@ -98,25 +100,25 @@ class ChunkedStore(OptimisticStore):
                         incomplete.add(names)
                         break
                     value = b"".join(parts)
-                seen[key] = Seen(replace(entry.pair, value=value), entry.mark, names)
+                seen[key] = VersionedKey(replace(entry.pair, value=value), entry.cas_version, names)
             else:
                 return seen
 
     async def _commit(
         self,
-        unchanged: Mapping[bytes, Seen | None],
-        changed: Mapping[bytes, Pair | None],
+        unchanged: Mapping[bytes, VersionedKey | None],
+        changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
         if any(pair and len(pair.value) > self.inline_bytes for pair in changed.values()):
             # Read before any part exists, so that `fence_writers` stops this write.
-            epoch = await self._look(Touched(keys={self._epoch_key}), seconds)
+            epoch = await self._read_snapshot(AccessSet(keys={self._epoch_key}), seconds)
             unchanged = {**unchanged, self._epoch_key: epoch.get(self._epoch_key)}
         stored = {
             key: None if pair is None else replace(pair, value=await self._encode(pair, seconds))
             for key, pair in changed.items()
         }
-        revision = await self._change(unchanged, stored, seconds)
+        revision = await self._compare_and_write(unchanged, stored, seconds)
         deleted = (unchanged[key] for key, pair in changed.items() if pair is None)
         obsolete = [name for seen in deleted if seen is not None for name in seen.parts]
         if revision is not None and obsolete:
@@ -124,7 +126,7 @@ class ChunkedStore(OptimisticStore):
                 await self._delete_parts(obsolete, seconds)
         return revision
 
-    async def _encode(self, pair: Pair, seconds: float) -> bytes:
+    async def _encode(self, pair: KeyValue, seconds: float) -> bytes:
         """Return the stored form of a value, after writing its parts if it needs any."""
         if len(pair.value) <= self.inline_bytes:
             return INLINE + pair.value

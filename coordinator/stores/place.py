@@ -14,10 +14,10 @@ _URL = re.compile(
     r"(?P<scheme>[^:/?#]*)://(?P<authority>[^/?#]*)(?P<path>[^?#]*)(?P<query>\?[^#]*)?(?P<rest>.*)",
     re.DOTALL,
 )
-_FILES = {"ca": "ca", "cert": "certificate", "key": "key"}
+_TLS_FILE_OPTIONS = {"ca": "ca", "cert": "certificate", "key": "key"}
 
 
-class Place(msgspec.Struct, frozen=True):
+class StoreURL(msgspec.Struct, frozen=True):
     """A parsed store URL. `str()` and `repr()` omit the password.
 
     Subclasses set the store's display name, URL scheme and default port.
@@ -67,14 +67,14 @@ class Place(msgspec.Struct, frozen=True):
                 "and prefix write / as %2F, ? as %3F, # as %23, @ as %40"
             )
         tls = parts["scheme"] != cls.scheme
-        user, password = cls._credentials(parts["authority"])
+        user, password = cls._parse_credentials(parts["authority"])
         return cls(
-            endpoints=cls._endpoints(parts["authority"].rpartition("@")[2]),
-            prefix=cls._prefix(parts["path"]),
+            endpoints=cls._parse_endpoints(parts["authority"].rpartition("@")[2]),
+            prefix=cls._parse_prefix(parts["path"]),
             tls=tls,
             user=user,
             password=password,
-            **cls._files(parts["query"] or "", tls=tls),
+            **cls._parse_tls_files(parts["query"] or "", tls=tls),
         )
 
     def __str__(self) -> str:
@@ -89,7 +89,7 @@ class Place(msgspec.Struct, frozen=True):
         return f"{cls.scheme}://10.0.0.1:{cls.port},10.0.0.2:{cls.port},10.0.0.3:{cls.port}/shop"
 
     @classmethod
-    def _credentials(cls, authority: str) -> tuple[str | None, str | None]:
+    def _parse_credentials(cls, authority: str) -> tuple[str | None, str | None]:
         userinfo, separator, _ = authority.rpartition("@")
         if not separator:
             return None, None
@@ -102,8 +102,8 @@ class Place(msgspec.Struct, frozen=True):
         return unquote(user), unquote(password)
 
     @classmethod
-    def _endpoints(cls, hosts: str) -> tuple[str, ...]:
-        endpoints = tuple(cls._endpoint(endpoint.strip()) for endpoint in hosts.split(","))
+    def _parse_endpoints(cls, hosts: str) -> tuple[str, ...]:
+        endpoints = tuple(cls._parse_endpoint(endpoint.strip()) for endpoint in hosts.split(","))
         duplicate = next(
             (endpoint for endpoint in endpoints if endpoints.count(endpoint) > 1), None
         )
@@ -114,7 +114,7 @@ class Place(msgspec.Struct, frozen=True):
         return endpoints
 
     @classmethod
-    def _endpoint(cls, text: str) -> str:
+    def _parse_endpoint(cls, text: str) -> str:
         """Normalize `host`, `host:port`, `[IPv6]` or `[IPv6]:port` to a form with a port."""
         match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^\s:\[\]]+)(?::([0-9]{1,5}))?", text)
         port = int(match[2] or cls.port) if match else 0
@@ -126,7 +126,7 @@ class Place(msgspec.Struct, frozen=True):
         return f"{match[1]}:{port}"
 
     @classmethod
-    def _prefix(cls, path: str) -> str:
+    def _parse_prefix(cls, path: str) -> str:
         prefix = unquote(path).strip("/")
         if not prefix:
             raise ConfigurationError(
@@ -136,13 +136,13 @@ class Place(msgspec.Struct, frozen=True):
         return prefix
 
     @classmethod
-    def _files(cls, query: str, *, tls: bool) -> dict[str, str]:
+    def _parse_tls_files(cls, query: str, *, tls: bool) -> dict[str, str]:
         options = dict(parse_qsl(query.removeprefix("?"), keep_blank_values=True))
-        unknown = next((option for option in options if option not in _FILES), None)
+        unknown = next((option for option in options if option not in _TLS_FILE_OPTIONS), None)
         if unknown is not None:
             raise ConfigurationError(
                 f"unknown option {unknown!r} in the {cls.store} URL: valid options are "
-                f"{', '.join(_FILES)}"
+                f"{', '.join(_TLS_FILE_OPTIONS)}"
             )
         if options and not tls:
             raise ConfigurationError(
@@ -158,10 +158,10 @@ class Place(msgspec.Struct, frozen=True):
             raise ConfigurationError(
                 f"key in the URL of {cls.store} needs cert: name the certificate's file"
             )
-        return {_FILES[name]: path for name, path in options.items()}
+        return {_TLS_FILE_OPTIONS[name]: path for name, path in options.items()}
 
 
-def host_and_port(endpoint: str) -> tuple[str, int]:
+def split_endpoint(endpoint: str) -> tuple[str, int]:
     """Split `host:port`, and strip the brackets from an IPv6 address."""
     host, _, port = endpoint.rpartition(":")
     return host.strip("[]"), int(port)

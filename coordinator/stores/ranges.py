@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from syncpoint.coordinator.stores.snapshot import Range, Touched
+from syncpoint.coordinator.stores.snapshot import AccessSet, KeyRange
 
 SMALL_TABLE = 256
 """Number of buckets up to which listing all of them costs less than avoiding it."""
@@ -18,10 +18,10 @@ class RangeRead(NamedTuple):
     needs_values: bool
 
 
-def plan_reads(access: Touched) -> dict[Range, RangeRead]:
+def plan_reads(access: AccessSet) -> dict[KeyRange, RangeRead]:
     """Return one read for each distinct range, which satisfies all operations on it."""
-    reads = dict.fromkeys(access.held, RangeRead(0, True))
-    for get in access.shown:
+    reads = dict.fromkeys(access.locked_ranges, RangeRead(0, True))
+    for get in access.range_reads:
         limit = 0 if get.count_only else get.limit
         needs_values = not (get.keys_only or get.count_only)
         if (other := reads.get((get.key, get.end))) is not None:

@@ -10,8 +10,18 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.stores.base import ANSWER_SECONDS, PAUSE_FIRST, PAUSE_MOST, is_passing
-from syncpoint.coordinator.stores.operations import Conditional, Found, Get, Performed
+from syncpoint.coordinator.stores.base import (
+    INITIAL_BACKOFF,
+    MAX_BACKOFF,
+    REQUEST_SECONDS,
+    is_transient,
+)
+from syncpoint.coordinator.stores.operations import (
+    Get,
+    GetResult,
+    KVTransaction,
+    KVTransactionResult,
+)
 
 ATTEMPT_SECONDS = 2.0
 
@@ -25,7 +35,7 @@ class KeysLocked(LogUnavailable):
     """
 
 
-async def keep_trying(
+async def retry_until_timeout(
     seconds: float,
     attempt: Callable[[float], Awaitable[_Result]],
     *,
@@ -37,15 +47,15 @@ async def keep_trying(
     False.
     """
     clock = asyncio.get_running_loop().time
-    deadline, backoff = clock() + seconds, PAUSE_FIRST
+    deadline, backoff = clock() + seconds, INITIAL_BACKOFF
     while True:
         try:
             return await attempt(min(deadline - clock(), ATTEMPT_SECONDS))
         except LogUnavailable as error:
-            if not (is_open() and is_passing(error)) or clock() + backoff > deadline:
+            if not (is_open() and is_transient(error)) or clock() + backoff > deadline:
                 raise
         await asyncio.sleep(random.uniform(backoff / 2, backoff))
-        backoff = min(backoff * 2, PAUSE_MOST)
+        backoff = min(backoff * 2, MAX_BACKOFF)
 
 
 def check_not_forked(process: int, client: str) -> None:
@@ -64,27 +74,27 @@ class RetryingStore(ABC):
     """Base class that implements `KeyValueStore` by retrying the subclass's `_attempt`."""
 
     def __init__(self, request_seconds: float | None) -> None:
-        self._seconds = ANSWER_SECONDS if request_seconds is None else request_seconds
+        self._request_seconds = REQUEST_SECONDS if request_seconds is None else request_seconds
 
     @abstractmethod
-    async def _attempt(self, txn: Conditional, seconds: float) -> Performed: ...
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult: ...
 
-    def _goes_on(self) -> bool:
+    def _should_retry(self) -> bool:
         """Return whether a failed request should be retried."""
         return True
 
-    async def _until(
+    async def _retry(
         self, seconds: float, attempt: Callable[[float], Awaitable[_Result]]
     ) -> _Result:
         """Retry `attempt` after transient failures, for up to `seconds`."""
-        return await keep_trying(seconds, attempt, is_open=self._goes_on)
+        return await retry_until_timeout(seconds, attempt, is_open=self._should_retry)
 
-    async def _open_by(
+    async def _open_with_retry(
         self, attempt: Callable[[float], Awaitable[object]], seconds: float | None = None
     ) -> None:
         """Retry the `attempt` that opens the store, and close the store if it never succeeds."""
         try:
-            await self._until(self._seconds if seconds is None else seconds, attempt)
+            await self._retry(self._request_seconds if seconds is None else seconds, attempt)
         except BaseException:
             await self.close()
             raise
@@ -93,15 +103,15 @@ class RetryingStore(ABC):
     async def close(self) -> None: ...
 
     async def perform(
-        self, txn: Conditional, *, adds: bool = False, seconds: float | None = None
-    ) -> Performed:
-        timeout = self._seconds if seconds is None else seconds
-        return await self._until(timeout, lambda remaining: self._attempt(txn, remaining))
+        self, txn: KVTransaction, *, adds: bool = False, seconds: float | None = None
+    ) -> KVTransactionResult:
+        timeout = self._request_seconds if seconds is None else seconds
+        return await self._retry(timeout, lambda remaining: self._attempt(txn, remaining))
 
-    async def perform_once(self, txn: Conditional, *, adds: bool = False) -> Performed:
-        return await self._attempt(txn, min(ATTEMPT_SECONDS, self._seconds))
+    async def perform_once(self, txn: KVTransaction, *, adds: bool = False) -> KVTransactionResult:
+        return await self._attempt(txn, min(ATTEMPT_SECONDS, self._request_seconds))
 
-    async def get(self, get: Get, *, seconds: float | None = None) -> Found:
-        (result,) = (await self.perform(Conditional(then=(get,)), seconds=seconds)).answers
-        assert isinstance(result, Found)
+    async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
+        (result,) = (await self.perform(KVTransaction(then=(get,)), seconds=seconds)).results
+        assert isinstance(result, GetResult)
         return result

@@ -5,24 +5,24 @@ from __future__ import annotations
 import ssl
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.stores.place import Place
+from syncpoint.coordinator.stores.place import StoreURL
 
 
-def tls_context(url: Place) -> ssl.SSLContext | None:
+def tls_context(url: StoreURL) -> ssl.SSLContext | None:
     """Return the TLS context, or None without TLS. Raises `ConfigurationError` for a bad file."""
     if not url.tls:
         return None
     try:
         context = ssl.create_default_context(cafile=url.ca)
     except OSError as error:
-        raise _unusable(url, "ca", url.ca, error) from error
+        raise _unusable_file_error(url, "ca", url.ca, error) from error
     if url.certificate is not None:
         try:
             # An empty password keeps OpenSSL from prompting for one on the terminal.
             context.load_cert_chain(url.certificate, url.key, password="")
         except OSError as error:
             files = " and ".join(filter(None, (url.certificate, url.key)))
-            raise _unusable(url, "cert and key", files, error) from error
+            raise _unusable_file_error(url, "cert and key", files, error) from error
     return context
 
 
@@ -32,7 +32,7 @@ def is_misconfigured(error: ssl.SSLError) -> bool:
     return any(marker in str(error).upper() for marker in markers)
 
 
-def explain_tls_error(url_type: type[Place], error: ssl.SSLError) -> str:
+def explain_tls_error(url_type: type[StoreURL], error: ssl.SSLError) -> str:
     """Return the cause of a failed TLS handshake with a store, and its fix."""
     cause = one_line(error)
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -52,7 +52,9 @@ def explain_tls_error(url_type: type[Place], error: ssl.SSLError) -> str:
     return f"{cause}: {advice}"
 
 
-def _unusable(url: Place, option: str, path: str | None, error: OSError) -> ConfigurationError:
+def _unusable_file_error(
+    url: StoreURL, option: str, path: str | None, error: OSError
+) -> ConfigurationError:
     return ConfigurationError(
         f"{option} in the URL of {url.store} names {path}, which cannot be used: "
         f"{one_line(error)}: name readable files in PEM format, a key without a password"

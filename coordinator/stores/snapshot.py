@@ -9,25 +9,25 @@ import msgspec
 
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
-    Deleted,
-    Found,
+    DeleteResult,
     Get,
-    Pair,
-    Performed,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    KVTransactionResult,
+    OperationResult,
     Put,
-    Register,
-    Relation,
-    Reply,
-    Target,
-    Written,
+    PutIfAbsent,
+    PutResult,
 )
 
-Range = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 
 
-class Touched(msgspec.Struct):
+class AccessSet(msgspec.Struct):
     """The keys and ranges that a transaction may read or write.
 
     `locked_ranges` are compared or deleted, and must not change until the transaction commits.
@@ -36,43 +36,44 @@ class Touched(msgspec.Struct):
 
     keys: set[bytes] = msgspec.field(default_factory=set)
     written: set[bytes] = msgspec.field(default_factory=set)
-    held: set[Range] = msgspec.field(default_factory=set)
-    shown: list[Get] = msgspec.field(default_factory=list)
-    valued: set[bytes] = msgspec.field(default_factory=set)
+    locked_ranges: set[KeyRange] = msgspec.field(default_factory=set)
+    range_reads: list[Get] = msgspec.field(default_factory=list)
+    value_keys: set[bytes] = msgspec.field(default_factory=set)
     """The `keys` whose values are returned or compared."""
 
     def needs_value(self, key: bytes) -> bool:
         """Return whether the transaction's outcome or result depends on the value of a key."""
-        return key in self.valued or any(
-            get.key <= key < get.end and not (get.keys_only or get.count_only) for get in self.shown
+        return key in self.value_keys or any(
+            get.key <= key < get.end and not (get.keys_only or get.count_only)
+            for get in self.range_reads
         )
 
     @property
     def writes(self) -> bool:
-        return bool(self.written or self.held)
+        return bool(self.written or self.locked_ranges)
 
 
-def touched(txn: Conditional) -> Touched:
+def collect_access_set(txn: KVTransaction) -> AccessSet:
     """Return the keys and ranges in both branches of a transaction."""
-    access = Touched()
-    _add(txn, access)
+    access = AccessSet()
+    _add_accesses(txn, access)
     return access
 
 
-def _add(txn: Conditional, access: Touched) -> None:
+def _add_accesses(txn: KVTransaction, access: AccessSet) -> None:
     for compare in txn.compares:
         if compare.end:
-            access.held.add((compare.key, compare.end))
+            access.locked_ranges.add((compare.key, compare.end))
         else:
             access.keys.add(compare.key)
-            if compare.target is Target.VALUE:
-                access.valued.add(compare.key)
+            if compare.target is CompareTarget.VALUE:
+                access.value_keys.add(compare.key)
     for operation in (*txn.then, *txn.otherwise):
         match operation:
-            case Conditional():
-                _add(operation, access)
-            case Register():
-                _add(as_conditional(operation), access)
+            case KVTransaction():
+                _add_accesses(operation, access)
+            case PutIfAbsent():
+                _add_accesses(expand_put_if_absent(operation), access)
             case Put():
                 access.keys.add(operation.key)
                 access.written.add(operation.key)
@@ -80,16 +81,16 @@ def _add(txn: Conditional, access: Touched) -> None:
                 access.keys.add(operation.key)
                 access.written.add(operation.key)
             case Delete():
-                access.held.add((operation.key, operation.end))
+                access.locked_ranges.add((operation.key, operation.end))
             case Get(end=b"", count_only=False):
                 access.keys.add(operation.key)
                 if not operation.keys_only:
-                    access.valued.add(operation.key)
+                    access.value_keys.add(operation.key)
             case Get():
-                access.shown.append(operation)
+                access.range_reads.append(operation)
 
 
-def deleted(txn: Conditional) -> dict[bytes, bytes]:
+def match_conditional_deletes(txn: KVTransaction) -> dict[bytes, bytes]:
     """Return the keys and expected values of a transaction that consists of conditional deletes.
 
     Each must delete its key if it has the expected value, and read it otherwise. Such a transaction
@@ -98,8 +99,8 @@ def deleted(txn: Conditional) -> dict[bytes, bytes]:
     deletions: dict[bytes, bytes] = {}
     for operation in txn.then:
         match operation:
-            case Conditional(
-                (Compare(key, Target.VALUE, Relation.EQUAL, bytes(value), b""),),
+            case KVTransaction(
+                (Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, bytes(value), b""),),
                 (Delete(deleted_key, b""),),
                 (Get(),),
             ) if key == deleted_key and txn.compares:
@@ -109,69 +110,77 @@ def deleted(txn: Conditional) -> dict[bytes, bytes]:
     return deletions
 
 
-def as_conditional(put: Register) -> Conditional:
+def expand_put_if_absent(put: PutIfAbsent) -> KVTransaction:
     """Return the transaction that is equivalent to a `PutIfAbsent`."""
-    is_absent = Compare(put.key, Target.CREATED, Relation.EQUAL, 0)
-    extra = (Put(put.beside, put.rest),) if put.rest else ()
-    return Conditional((is_absent,), (Put(put.key, put.value), *extra))
+    is_absent = Compare(put.key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
+    extra = (Put(put.extra_key, put.extra_value),) if put.extra_value else ()
+    return KVTransaction((is_absent,), (Put(put.key, put.value), *extra))
 
 
-class _Side(msgspec.Struct):
+class _ChosenBranch(msgspec.Struct):
     """The branch that a transaction takes, with its nested transactions resolved likewise."""
 
     succeeded: bool
-    operations: list[Put | Get | Delete | _Side]
+    operations: list[Put | Get | Delete | _ChosenBranch]
 
 
-class Snapshot:
+class KVSnapshot:
     """An in-memory copy of some keys at one point in time, on which transactions are evaluated.
 
     `range_results` holds the results of range reads that the store has already evaluated.
     """
 
-    def __init__(self, pairs: Mapping[bytes, Pair], range_results: Mapping[Get, Found]) -> None:
+    def __init__(
+        self, pairs: Mapping[bytes, KeyValue], range_results: Mapping[Get, GetResult]
+    ) -> None:
         self.pairs = dict(pairs)
-        self.changed: dict[bytes, Pair | None] = {}
+        self.changed: dict[bytes, KeyValue | None] = {}
         """The keys that transactions have changed; None means deleted."""
-        self._shown = range_results
+        self._range_results = range_results
         self._order: list[bytes] | None = None
         """The sorted keys, and possibly deleted ones; None until a range needs them."""
 
-    def perform(self, txn: Conditional, revision: int) -> Performed:
+    def perform(self, txn: KVTransaction, revision: int) -> KVTransactionResult:
         """Apply a transaction. Comparisons see the state before it; a `Get` sees earlier puts."""
-        return msgspec.structs.replace(self._do(self._choose(txn), revision), revision=revision)
+        return msgspec.structs.replace(
+            self._apply(self._choose_branch(txn), revision), revision=revision
+        )
 
-    def _choose(self, txn: Conditional) -> _Side:
+    def _choose_branch(self, txn: KVTransaction) -> _ChosenBranch:
         succeeded = all(self._holds(compare) for compare in txn.compares)
-        operations: list[Put | Get | Delete | _Side] = []
+        operations: list[Put | Get | Delete | _ChosenBranch] = []
         for operation in txn.then if succeeded else txn.otherwise:
-            if isinstance(operation, Register):
-                operation = as_conditional(operation)
-            inner = self._choose(operation) if isinstance(operation, Conditional) else operation
+            if isinstance(operation, PutIfAbsent):
+                operation = expand_put_if_absent(operation)
+            inner = (
+                self._choose_branch(operation)
+                if isinstance(operation, KVTransaction)
+                else operation
+            )
             operations.append(inner)
-        return _Side(succeeded, operations)
+        return _ChosenBranch(succeeded, operations)
 
-    def _do(self, branch: _Side, revision: int) -> Performed:
-        results: list[Reply] = []
+    def _apply(self, branch: _ChosenBranch, revision: int) -> KVTransactionResult:
+        results: list[OperationResult] = []
         for operation in branch.operations:
             match operation:
                 case Put(key, value):
                     previous = self.pairs.get(key)
                     created = previous.created if previous else revision
-                    self._change(key, Pair(key, value, created, revision, 1))
-                    results.append(Written())
+                    self._set(key, KeyValue(key, value, created, revision, 1))
+                    results.append(PutResult())
                 case Delete():
-                    deletions = list(self._within(operation.key, operation.end))
+                    deletions = list(self._iter_range(operation.key, operation.end))
                     for pair in deletions:
-                        self._change(pair.key, None)
-                    results.append(Deleted(len(deletions)))
+                        self._set(pair.key, None)
+                    results.append(DeleteResult(len(deletions)))
                 case Get():
-                    results.append(self._find(operation))
-                case _Side():
-                    results.append(self._do(operation, revision))
-        return Performed(branch.succeeded, tuple(results))
+                    results.append(self._get(operation))
+                case _ChosenBranch():
+                    results.append(self._apply(operation, revision))
+        return KVTransactionResult(branch.succeeded, tuple(results))
 
-    def _change(self, key: bytes, pair: Pair | None) -> None:
+    def _set(self, key: bytes, pair: KeyValue | None) -> None:
         if pair is None:
             del self.pairs[key]
         else:
@@ -179,19 +188,19 @@ class Snapshot:
             self.pairs[key] = pair
         self.changed[key] = pair
 
-    def _find(self, get: Get) -> Found:
-        if get in self._shown:
-            return self._shown[get]
-        pairs = list(self._within(get.key, get.end))
+    def _get(self, get: Get) -> GetResult:
+        if get in self._range_results:
+            return self._range_results[get]
+        pairs = list(self._iter_range(get.key, get.end))
         count = len(pairs)
         if get.count_only:
-            return Found((), count, False)
+            return GetResult((), count, False)
         del pairs[get.limit or count :]
         if get.keys_only:
             pairs = [msgspec.structs.replace(pair, value=b"") for pair in pairs]
-        return Found(tuple(pairs), count, len(pairs) < count)
+        return GetResult(tuple(pairs), count, len(pairs) < count)
 
-    def _within(self, key: bytes, end: bytes) -> Iterator[Pair]:
+    def _iter_range(self, key: bytes, end: bytes) -> Iterator[KeyValue]:
         if not end:
             if key in self.pairs:
                 yield self.pairs[key]
@@ -204,28 +213,28 @@ class Snapshot:
 
     def _holds(self, compare: Compare) -> bool:
         if compare.end:
-            pairs = self._within(compare.key, compare.end)
-            return all(_is_so(compare, pair) for pair in pairs)
-        return _is_so(compare, self.pairs.get(compare.key))
+            pairs = self._iter_range(compare.key, compare.end)
+            return all(_evaluate_compare(compare, pair) for pair in pairs)
+        return _evaluate_compare(compare, self.pairs.get(compare.key))
 
 
-def _is_so(compare: Compare, pair: Pair | None) -> bool:
+def _evaluate_compare(compare: Compare, pair: KeyValue | None) -> bool:
     actual: int | bytes
-    if compare.target is Target.VALUE:
+    if compare.target is CompareTarget.VALUE:
         if pair is None:
             return False
         actual = pair.value
     elif pair is None:
         actual = 0
     else:
-        actual = pair.created if compare.target is Target.CREATED else pair.modified
+        actual = pair.created if compare.target is CompareTarget.CREATED else pair.modified
     expected: object = compare.value
     match compare.relation:
-        case Relation.EQUAL:
+        case CompareOperator.EQUAL:
             return actual == expected
-        case Relation.NOT_EQUAL:
+        case CompareOperator.NOT_EQUAL:
             return actual != expected
-        case Relation.GREATER:
+        case CompareOperator.GREATER:
             return actual > expected  # type: ignore[operator]
-        case Relation.LESS:
+        case CompareOperator.LESS:
             return actual < expected  # type: ignore[operator]

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Iterable
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.recovery import Round
+from syncpoint.coordinator.engine.recovery import SweepResult
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
-from syncpoint.coordinator.log.base import Record, Unreadable, every_record
-from syncpoint.coordinator.model import EndingKind, TransactionId, Verdict
+from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
+from syncpoint.coordinator.model import BranchOutcomeKind, TransactionId, Verdict
 from syncpoint.coordinator.participant import LastResource
-from syncpoint.coordinator.texts import visible
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.texts import escape_text
+from syncpoint.coordinator.transaction.context import active_transaction
 
 POLL_SECONDS = 0.02
 
@@ -33,7 +33,7 @@ async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> No
         TransactionError: The call was made inside a transaction.
         ConfigurationError: The coordinator is closed and used the unnamed log `memory:`.
     """
-    if running() is not None:
+    if active_transaction() is not None:
         raise TransactionError("assert_atomic() was called inside a transaction: leave it first")
     if coordinator.loop is not None:
         await _check(coordinator, within)
@@ -70,9 +70,9 @@ def assert_atomic_blocking(coordinator: Coordinator, *, within: float = 10.0) ->
 async def _check(coordinator: Coordinator, within: float) -> None:
     problems = await _settle(coordinator, within)
     if not problems:
-        problems = [*await _incidents(coordinator), *await _against_the_log(coordinator)]
+        problems = [*await _describe_incidents(coordinator), *await _verify_commits(coordinator)]
     if problems:
-        lines = "\n- ".join(map(visible, problems))
+        lines = "\n- ".join(map(escape_text, problems))
         raise AssertionError(f"not all transactions completed atomically:\n- {lines}")
 
 
@@ -82,7 +82,7 @@ async def _settle(coordinator: Coordinator, within: float) -> list[str]:
     deadline = loop.time() + within
     while True:
         try:
-            problems = await _left(coordinator, await coordinator.recover())
+            problems = await _describe_unfinished(coordinator, await coordinator.recover())
         except LogUnavailable as error:
             problems = [f"the log does not answer: {error}"]
         if not problems or loop.time() >= deadline:
@@ -90,7 +90,7 @@ async def _settle(coordinator: Coordinator, within: float) -> list[str]:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _left(coordinator: Coordinator, sweep: Round) -> list[str]:
+async def _describe_unfinished(coordinator: Coordinator, sweep: SweepResult) -> list[str]:
     engine = coordinator.engine()
     prepared: dict[TransactionId, list[str]] = {}
     if sweep.in_doubt:
@@ -101,7 +101,7 @@ async def _left(coordinator: Coordinator, sweep: Round) -> list[str]:
     return [
         *(
             f"transaction {transaction} is in doubt; prepared in: "
-            f"{_listed(prepared.get(transaction, ()))}"
+            f"{_format_names(prepared.get(transaction, ()))}"
             for transaction in sorted(sweep.in_doubt)
         ),
         *(f"{driver.core!r} still runs" for driver in engine.drivers.values()),
@@ -113,7 +113,7 @@ async def _left(coordinator: Coordinator, sweep: Round) -> list[str]:
     ]
 
 
-async def _incidents(coordinator: Coordinator) -> list[str]:
+async def _describe_incidents(coordinator: Coordinator) -> list[str]:
     return [
         f"branch {incident.gid} of {incident.participant}: "
         f"{incident.kind or 'quarantined'} ({incident.evidence})"
@@ -121,20 +121,20 @@ async def _incidents(coordinator: Coordinator) -> list[str]:
     ]
 
 
-async def _against_the_log(coordinator: Coordinator) -> list[str]:
+async def _verify_commits(coordinator: Coordinator) -> list[str]:
     """Describe the branches of recorded commits that their participants do not confirm."""
     problems: list[str] = []
-    async for record in every_record(coordinator.engine().log, unfinished_only=False):
-        if not isinstance(record, Unreadable) and _is_commit(record):
-            problems += await _not_committed(coordinator, record)
+    async for record in scan_all_records(coordinator.engine().log, unfinished_only=False):
+        if not isinstance(record, UndecodableRecord) and _is_commit(record):
+            problems += await _verify_commit(coordinator, record)
     return problems
 
 
-def _is_commit(record: Record) -> bool:
+def _is_commit(record: DecisionRecord) -> bool:
     return (record.answer or record.decision.verdict) is Verdict.COMMIT
 
 
-async def _not_committed(coordinator: Coordinator, record: Record) -> list[str]:
+async def _verify_commit(coordinator: Coordinator, record: DecisionRecord) -> list[str]:
     participants = coordinator.engine().participants
     problems: list[str] = []
     for branch in record.decision.named:
@@ -148,7 +148,7 @@ async def _not_committed(coordinator: Coordinator, record: Record) -> list[str]:
                 problem = "" if verdict is Verdict.COMMIT else f"it answers {verdict}"
         else:
             outcome = await participant.commit(branch)
-            if outcome.kind is not EndingKind.FINISHED:
+            if outcome.kind is not BranchOutcomeKind.FINISHED:
                 problem = f"{outcome.kind} ({outcome.evidence})"
         if problem:
             problems.append(
@@ -158,5 +158,5 @@ async def _not_committed(coordinator: Coordinator, record: Record) -> list[str]:
     return problems
 
 
-def _listed(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     return ", ".join(names) or "nothing"

@@ -14,25 +14,25 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.driver import EFFECTS, Driver
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.driver import ACTION_HANDLERS, TransactionDriver
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.threads import run_on
-from syncpoint.coordinator.transaction.context import refuse_on_a_running_loop
+from syncpoint.coordinator.runtime.threads import run_on_loop
+from syncpoint.coordinator.transaction.context import ensure_no_running_loop
 
 POINTS = tuple(
     f"{effect}:{when}"
-    for effect in (*(effect for effect, _ in EFFECTS.values()), "forget")
+    for effect in (*(effect for effect, _ in ACTION_HANDLERS.values()), "forget")
     for when in ("before", "after")
 )
 """The points at which a coordinator can crash: before and after each effect."""
 
-PATIENCE_SECONDS = 5.0
+REACH_TIMEOUT_SECONDS = 5.0
 """How long the end of the block waits for a point that has not been reached yet."""
 
 
-_ready: list[Crash] = []
+_armed: list[Crash] = []
 """The active crashes of this process, one per coordinator. They share one failpoint handler."""
 
 
@@ -74,16 +74,16 @@ class Crash:
         self._point = point
         self._occurrence = occurrence
         self._reached: Counter[str] = Counter()
-        self._burial: asyncio.Task[None] | None = None
-        self._buried: Future[None] = Future()
+        self._cleanup_task: asyncio.Task[None] | None = None
+        self._cleaned_up: Future[None] = Future()
 
     @property
     def happened(self) -> bool:
         """True once the coordinator has crashed."""
-        return self._burial is not None
+        return self._cleanup_task is not None
 
     async def __aenter__(self) -> Crash:
-        self._get_ready()
+        self._arm()
         return self
 
     async def __aexit__(
@@ -94,19 +94,19 @@ class Crash:
     ) -> bool:
         try:
             if self.happened or error is None:
-                async with asyncio.timeout(self._patience):
-                    await asyncio.wrap_future(self._buried)
+                async with asyncio.timeout(self._wait_timeout):
+                    await asyncio.wrap_future(self._cleaned_up)
         except TimeoutError:
-            raise self._not_reached() from None
+            raise self._not_reached_error() from None
         finally:
-            self._stand_down()
+            self._disarm()
         if self.happened:
             await self._coordinator.close()
         return _is_crash(error)
 
     def __enter__(self) -> Crash:
-        refuse_on_a_running_loop("`with crash_at()`", hint="use `async with`")
-        self._get_ready()
+        ensure_no_running_loop("`with crash_at()`", hint="use `async with`")
+        self._arm()
         return self
 
     def __exit__(
@@ -117,39 +117,39 @@ class Crash:
     ) -> bool:
         try:
             if self.happened or error is None:
-                self._buried.result(self._patience)
+                self._cleaned_up.result(self._wait_timeout)
         except TimeoutError:
-            raise self._not_reached() from None
+            raise self._not_reached_error() from None
         finally:
-            self._stand_down()
+            self._disarm()
         if self.happened:
             loop = self._coordinator.loop
             self._coordinator.blocking.close()
             if self._coordinator.loop is not None and loop is not None:
-                run_on(loop, self._coordinator.close())  # an application's loop had it open
+                run_on_loop(loop, self._coordinator.close())  # an application's loop had it open
         return _is_crash(error)
 
-    def _get_ready(self) -> None:
-        _ready.append(self)
-        failpoint.install(_reach)
+    def _arm(self) -> None:
+        _armed.append(self)
+        failpoint.install(_on_failpoint)
 
-    def _stand_down(self) -> None:
-        _ready.remove(self)
-        if not _ready:
+    def _disarm(self) -> None:
+        _armed.remove(self)
+        if not _armed:
             failpoint.install(None)
 
     @property
-    def _patience(self) -> float | None:
-        return None if self.happened else PATIENCE_SECONDS
+    def _wait_timeout(self) -> float | None:
+        return None if self.happened else REACH_TIMEOUT_SECONDS
 
-    def _not_reached(self) -> AssertionError:
+    def _not_reached_error(self) -> AssertionError:
         reached = ", ".join(f"{point} {n}x" for point, n in self._reached.items()) or "none"
         return AssertionError(
             f"{self._point} was not reached {self._occurrence}x in the block; reached were: "
             f"{reached}"
         )
 
-    def _reach(self, point: str) -> None:
+    def _on_failpoint(self, point: str) -> None:
         engine = self._coordinator._engine
         if engine is None or self.happened:
             return
@@ -158,75 +158,77 @@ class Crash:
         tasks = self._tasks(engine)
         self._reached[point] += 1
         if point == self._point and self._reached[point] == self._occurrence:
-            _stop_dead(engine)
+            _halt_engine(engine)
             for companion in self._coordinator.companions:
                 companion.died(Crashed("the coordinator was ended by the test"))
-            self._burial = asyncio.get_running_loop().create_task(self._bury(engine, tasks))
+            self._cleanup_task = asyncio.get_running_loop().create_task(
+                self._clean_up(engine, tasks)
+            )
             raise asyncio.CancelledError
 
-    def _tasks(self, engine: Engine) -> set[asyncio.Future[Any]]:
+    def _tasks(self, engine: TransactionEngine) -> set[asyncio.Future[Any]]:
         tasks: set[asyncio.Future[Any]] = {
             task for driver in engine.drivers.values() for task in driver._tasks
         }
         tasks.update(engine._background)
-        if self._coordinator._sweep is not None:
-            tasks.add(self._coordinator._sweep)
+        if self._coordinator._recovery_task is not None:
+            tasks.add(self._coordinator._recovery_task)
         return tasks
 
-    async def _bury(self, engine: Engine, tasks: set[asyncio.Future[Any]]) -> None:
+    async def _clean_up(self, engine: TransactionEngine, tasks: set[asyncio.Future[Any]]) -> None:
         """Release connections and locks, as the operating system does for a dead process."""
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await engine.members.leave()
         await self._coordinator._release()
-        self._buried.set_result(None)
+        self._cleaned_up.set_result(None)
 
 
-def _reach(point: str) -> None:
-    for crash in list(_ready):
-        crash._reach(point)
+def _on_failpoint(point: str) -> None:
+    for crash in list(_armed):
+        crash._on_failpoint(point)
 
 
-def _stop_dead(engine: Engine) -> None:
+def _halt_engine(engine: TransactionEngine) -> None:
     """Disable the engine, so that no code that refers to it reaches the log or a participant."""
 
     def gone(*args: object, **kwargs: object) -> NoReturn:
         raise Crashed("the coordinator was ended by the test")
 
     async def nothing() -> None:
-        """Replace `Engine.stop`: a crashed engine cannot shut down gracefully."""
+        """Replace `TransactionEngine.stop`: a crashed engine cannot shut down gracefully."""
 
     for driver in list(engine.drivers.values()):
         driver.post = gone  # type: ignore[method-assign]
         driver.abandon()
-        _wake(driver)
-    for waiter in engine.gate._line.turns:
-        _fail(waiter)
+        _fail_waiters(driver)
+    for waiter in engine.limiter._queue.waiters:
+        _fail_waiter(waiter)
     engine.drivers.clear()
-    engine.draw = gone  # type: ignore[method-assign]
+    engine.generate_id = gone  # type: ignore[method-assign]
     engine.stop = nothing  # type: ignore[method-assign]
-    engine.log = engine.participants = _Gone(gone)  # type: ignore[assignment]
+    engine.log = engine.participants = _CrashedProxy(gone)  # type: ignore[assignment]
 
 
-def _wake(driver: Driver) -> None:
-    for waiter in driver._decided_waiters + driver._ended_waiters:
-        _fail(waiter)
+def _fail_waiters(driver: TransactionDriver) -> None:
+    for waiter in driver._decided_waiters + driver._done_waiters:
+        _fail_waiter(waiter)
 
 
-def _fail(waiter: asyncio.Future[Any]) -> None:
+def _fail_waiter(waiter: asyncio.Future[Any]) -> None:
     if not waiter.done():
         waiter.set_exception(Crashed("the coordinator was ended by the test"))
 
 
-class _Gone:
+class _CrashedProxy:
     """Replaces the log and the participants of a crashed engine. Any access raises `Crashed`."""
 
     def __init__(self, raise_crashed: Any) -> None:
-        self._gone = raise_crashed
+        self._raise_crashed = raise_crashed
 
     def __getattr__(self, name: str) -> NoReturn:
-        self._gone()
+        self._raise_crashed()
         raise AssertionError
 
 

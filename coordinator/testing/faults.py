@@ -13,17 +13,17 @@ from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import DecisionLog, Housekeeping
+from syncpoint.coordinator.log.base import DecisionLog, LogMaintenance
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import Branch, Verdict, Vote, VoteKind, Xid
 from syncpoint.coordinator.participant import OnePhase, Participant
 
 Method = Callable[..., Awaitable[Any]]
 
-PARTICIPANT_VERBS = ("prepare", "commit", "rollback", "commit_one_phase", "ask")
-LOG_VERBS = tuple(
+PARTICIPANT_METHODS = ("prepare", "commit", "rollback", "commit_one_phase", "ask")
+LOG_METHODS = tuple(
     name
-    for port in (DecisionLog, Housekeeping, Journal)
+    for port in (DecisionLog, LogMaintenance, Journal)
     for name in vars(port)
     if not name.startswith("_") and name not in ("open", "close")
 )
@@ -66,8 +66,8 @@ def lose_answer(target: Participant | Coordinator, verb: str, *, times: int = 1)
         ConfigurationError: The target has no such method.
         AssertionError: The method was never called in the block, so nothing was tested.
     """
-    subject, name = _subject(target)
-    method_names = LOG_VERBS if isinstance(target, Coordinator) else PARTICIPANT_VERBS
+    subject, name = _resolve_target(target)
+    method_names = LOG_METHODS if isinstance(target, Coordinator) else PARTICIPANT_METHODS
     known = [method for method in method_names if hasattr(subject, method)]
     if verb not in known:
         raise ConfigurationError(f"{name} has no method {verb!r}: choose one of {', '.join(known)}")
@@ -79,11 +79,11 @@ def lose_answer(target: Participant | Coordinator, verb: str, *, times: int = 1)
         if fault.struck >= times:
             return result
         fault.struck += 1
-        raise _error(target, f"{fault.what} was lost by the test")
+        raise _injected_error(target, f"{fault.what} was lost by the test")
 
-    with _in_front(subject, {verb: lost}):
+    with _patch_methods(subject, {verb: lost}):
         yield fault
-    _require_struck(fault)
+    _assert_triggered(fault)
 
 
 @contextmanager
@@ -136,9 +136,9 @@ def refuse(
             return Verdict.ABORT, reason, retryable
 
         methods["commit_one_phase"] = refuse_one_phase
-    with _in_front(participant, methods):
+    with _patch_methods(participant, methods):
         yield fault
-    _require_struck(fault)
+    _assert_triggered(fault)
 
 
 @contextmanager
@@ -155,31 +155,33 @@ def unreachable(target: Participant | Coordinator) -> Iterator[Fault]:
     Yields:
         The active fault.
     """
-    subject, name = _subject(target)
-    method_names = LOG_VERBS if isinstance(target, Coordinator) else (*PARTICIPANT_VERBS, "recover")
+    subject, name = _resolve_target(target)
+    method_names = (
+        LOG_METHODS if isinstance(target, Coordinator) else (*PARTICIPANT_METHODS, "recover")
+    )
     fault = Fault(f"the connection to {name}")
 
     async def away(*args: Any, **kwargs: Any) -> Any:
         fault.struck += 1
-        raise _error(target, f"{fault.what} was cut by the test")
+        raise _injected_error(target, f"{fault.what} was cut by the test")
 
     # Missing methods stay missing, because they show which optional interfaces the object has.
-    with _in_front(subject, {verb: away for verb in method_names if hasattr(subject, verb)}):
+    with _patch_methods(subject, {verb: away for verb in method_names if hasattr(subject, verb)}):
         yield fault
 
 
-def _subject(target: Participant | Coordinator) -> tuple[object, str]:
+def _resolve_target(target: Participant | Coordinator) -> tuple[object, str]:
     if isinstance(target, Coordinator):
         return target.engine().log, "the log"
     return target, target.name
 
 
-def _error(target: Participant | Coordinator, message: str) -> Exception:
+def _injected_error(target: Participant | Coordinator, message: str) -> Exception:
     return LogUnavailable(message) if isinstance(target, Coordinator) else AnswerLost(message)
 
 
 @contextmanager
-def _in_front(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
+def _patch_methods(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
     try:
         attributes = vars(subject)
     except TypeError as error:
@@ -188,7 +190,7 @@ def _in_front(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Ite
             "tests"
         ) from error
     # Disable the fast paths, which would bypass the patched methods.
-    fast_paths = {f"{name}_at_once": _cannot for name in methods}
+    fast_paths = {f"{name}_at_once": _decline_fast_path for name in methods}
     methods = {
         **methods,
         **{name: stub for name, stub in fast_paths.items() if hasattr(subject, name)},
@@ -203,10 +205,10 @@ def _in_front(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Ite
         attributes.update(originals)
 
 
-def _cannot(*_: object) -> None:
+def _decline_fast_path(*_: object) -> None:
     """Return None, which makes the caller fall back from the fast path."""
 
 
-def _require_struck(fault: Fault) -> None:
+def _assert_triggered(fault: Fault) -> None:
     if not fault.struck:
         raise AssertionError(f"{fault.what} was never asked for in the block: nothing was tested")

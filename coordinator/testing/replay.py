@@ -7,7 +7,7 @@ from os import PathLike
 from pathlib import Path
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 from syncpoint.saga.replay_check import ReplayReport
 
 
@@ -52,7 +52,7 @@ async def assert_replays(
     """
     report = await check_replay(coordinator, journals)
     if report.problems:
-        lines = "\n- ".join(visible(str(problem)) for problem in report.problems)
+        lines = "\n- ".join(escape_text(str(problem)) for problem in report.problems)
         raise AssertionError(f"this code cannot continue these sagas:\n- {lines}")
     return report
 

@@ -34,7 +34,9 @@ async def rolled_back(
         TransactionAborted: The timeout expired.
     """
     try:
-        async with coordinator.transaction(timeout=_longest(coordinator, timeout)) as transaction:
+        async with coordinator.transaction(
+            timeout=_resolve_timeout(coordinator, timeout)
+        ) as transaction:
             yield transaction
             raise _EndOfTest("the test has ended")
     except _EndOfTest:
@@ -57,7 +59,7 @@ def rolled_back_blocking(
     Raises:
         TransactionAborted: The timeout expired.
     """
-    longest = _longest(coordinator, timeout)
+    longest = _resolve_timeout(coordinator, timeout)
     try:
         with coordinator.blocking.transaction(timeout=longest) as transaction:
             yield transaction
@@ -66,5 +68,5 @@ def rolled_back_blocking(
         pass
 
 
-def _longest(coordinator: Coordinator, timeout: float | None) -> float:
+def _resolve_timeout(coordinator: Coordinator, timeout: float | None) -> float:
     return coordinator.settings.timeout_max if timeout is None else timeout

@@ -12,28 +12,28 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import RunId, id_floor
-from syncpoint.saga.clock import Clock
+from syncpoint.saga.clock import WorkerClock
 from syncpoint.saga.engine import SagaEngine
 from syncpoint.saga.sagas import Sagas
 
 STEP_SECONDS = 1.0
 """Real time for which the fake clock waits for running steps before it advances anyway."""
 
-LOOK_SECONDS = 0.001
-_DATED = 13
+POLL_SECONDS = 0.001
+_TIMESTAMP_LENGTH = 13
 """The number of leading characters of a run id that encode its timestamp."""
 
 
-class SagaClock(Clock):
+class SagaClock(WorkerClock):
     """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`."""
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
-        self._before: list[tuple[Sagas, Clock]] = []
+        self._replaced_clocks: list[tuple[Sagas, WorkerClock]] = []
         self._now_ms = now_ms()
-        self._alarms: list[tuple[int, int, _Alarm]] = []
+        self._timers: list[tuple[int, int, _FakeTimer]] = []
         self._paused: set[asyncio.Task[None]] = set()
-        self._set = 0
+        self._timer_count = 0
         self._runner: asyncio.Task[None] | None = None
 
     # For tests.
@@ -42,8 +42,8 @@ class SagaClock(Clock):
         for coordinator in self._coordinators:
             for companion in coordinator.companions:
                 if isinstance(companion, Sagas):
-                    self._before.append((companion, companion.go_by(self)))
-        if not self._before:
+                    self._replaced_clocks.append((companion, companion.go_by(self)))
+        if not self._replaced_clocks:
             raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
         return self
 
@@ -53,9 +53,9 @@ class SagaClock(Clock):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        for sagas, clock in self._before:
+        for sagas, clock in self._replaced_clocks:
             sagas.go_by(clock)
-        self._before.clear()
+        self._replaced_clocks.clear()
 
     async def advance(self, time: timedelta | float) -> None:
         """Advance the clock, and fire the timers that become due in order.
@@ -67,10 +67,10 @@ class SagaClock(Clock):
         """
         seconds = time.total_seconds() if isinstance(time, timedelta) else time
         until_ms = self._now_ms + round(seconds * 1000)
-        await self._rest()
-        while self._alarms and self._alarms[0][0] <= until_ms:
-            self._ring_next()
-            await self._rest()
+        await self._wait_until_idle()
+        while self._timers and self._timers[0][0] <= until_ms:
+            self._fire_next()
+            await self._wait_until_idle()
         self._now_ms = until_ms
 
     def advance_blocking(self, time: timedelta | float) -> None:
@@ -87,12 +87,12 @@ class SagaClock(Clock):
         return self._now_ms
 
     def dated(self, run: RunId) -> RunId:
-        return RunId(id_floor(self._now_ms)[:_DATED] + run[_DATED:])
+        return RunId(id_floor(self._now_ms)[:_TIMESTAMP_LENGTH] + run[_TIMESTAMP_LENGTH:])
 
-    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _Alarm:
-        self._set += 1
-        timer = _Alarm(ring)
-        heappush(self._alarms, (due_ms, self._set, timer))
+    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+        self._timer_count += 1
+        timer = _FakeTimer(ring)
+        heappush(self._timers, (due_ms, self._timer_count, timer))
         if self._runner is None or self._runner.done():
             self._runner = asyncio.get_running_loop().create_task(self._run())
         return timer
@@ -110,41 +110,41 @@ class SagaClock(Clock):
 
     async def _run(self) -> None:
         """Skip ahead to the next timer whenever a caller is waiting for a saga to finish."""
-        while self._before and self._alarms:
-            if any(engine.is_waited_for for engine in self._engines()):
-                await self._rest()
-                if any(engine.is_waited_for for engine in self._engines()):
-                    self._ring_next()
-            await asyncio.sleep(LOOK_SECONDS)
+        while self._replaced_clocks and self._timers:
+            if any(engine.has_waiters for engine in self._engines()):
+                await self._wait_until_idle()
+                if any(engine.has_waiters for engine in self._engines()):
+                    self._fire_next()
+            await asyncio.sleep(POLL_SECONDS)
 
-    def _ring_next(self) -> None:
-        if self._alarms:
-            due_ms, _, timer = heappop(self._alarms)
-            if timer.ring is not None:
+    def _fire_next(self) -> None:
+        if self._timers:
+            due_ms, _, timer = heappop(self._timers)
+            if timer.callback is not None:
                 self._now_ms = max(self._now_ms, due_ms)
-                timer.ring()
+                timer.callback()
 
-    async def _rest(self) -> None:
+    async def _wait_until_idle(self) -> None:
         """Wait until all sagas are idle, for at most `STEP_SECONDS`."""
         deadline = asyncio.get_running_loop().time() + STEP_SECONDS
         while asyncio.get_running_loop().time() < deadline:
             drivers = [driver for engine in self._engines() for driver in engine.drivers.values()]
-            if not any(driver.is_at_work(self._paused) for driver in drivers):
+            if not any(driver.is_busy(self._paused) for driver in drivers):
                 return
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _engines(self) -> list[SagaEngine]:
-        return [sagas.running for sagas, _ in self._before if sagas.running is not None]
+        return [sagas.running for sagas, _ in self._replaced_clocks if sagas.running is not None]
 
 
-class _Alarm:
+class _FakeTimer:
     """A timer of the fake clock. `callback` is None once it is cancelled."""
 
     def __init__(self, callback: Callable[[], object]) -> None:
-        self.ring: Callable[[], object] | None = callback
+        self.callback: Callable[[], object] | None = callback
 
     def cancel(self) -> None:
-        self.ring = None
+        self.callback = None
 
 
 def saga_clock(*coordinators: Coordinator) -> SagaClock:

@@ -12,17 +12,19 @@ import zlib
 
 import msgspec
 
-BYTES_MOST = 0xFFFF
-THE_KEY = "key"
+MAX_FINGERPRINT_BYTES = 0xFFFF
+KEY_PLACEHOLDER = "key"
 """Stored instead of an argument's text if the key was derived from that argument."""
-_BLANKS = b" \t\n\r"
-_FOUR = [bytes(_BLANKS[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(256)]
-_MARK = 32
-_SIZE = 8
+_WHITESPACE = b" \t\n\r"
+_ENCODED_BYTES = [
+    bytes(_WHITESPACE[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(256)
+]
+_MARKER_LENGTH = 32
+_SIZE_LENGTH = 8
 """The lengths of the function marker and of the size field that precedes it, in characters."""
 
 
-class Asked(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The fingerprint of a call: the function's name, and a short text for each compared argument.
 
     An empty text marks an argument that cannot be compared, and is not stored. For each argument
@@ -36,7 +38,9 @@ class Asked(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
     def __str__(self) -> str:
         visible = (
-            (name, text) for name, text in self.arguments.items() if text not in ("", THE_KEY)
+            (name, text)
+            for name, text in self.arguments.items()
+            if text not in ("", KEY_PLACEHOLDER)
         )
         formatted = (f"{name}={text}" for name, text in visible)
         name = self.function.removesuffix("()").rpartition("<locals>.")[2]
@@ -44,44 +48,48 @@ class Asked(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 @functools.lru_cache(1024)
-def mark_of(function: str) -> bytes:
+def function_marker(function: str) -> bytes:
     """Return the whitespace that encodes a checksum of a function's name."""
-    bits = format(zlib.crc32(function.encode()), f"0{_MARK}b")
+    bits = format(zlib.crc32(function.encode()), f"0{_MARKER_LENGTH}b")
     return bits.replace("0", " ").replace("1", "\t").encode()
 
 
-def behind(fingerprint: Asked) -> bytes:
+def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
-    data = msgspec.msgpack.encode(Asked(fingerprint.function, comparable, fingerprint.nulls))
-    if len(data) > BYTES_MOST:
+    data = msgspec.msgpack.encode(
+        CallFingerprint(fingerprint.function, comparable, fingerprint.nulls)
+    )
+    if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (
-        _in_blanks(data) + _in_blanks(len(data).to_bytes(2, "big")) + mark_of(fingerprint.function)
+        _encode_whitespace(data)
+        + _encode_whitespace(len(data).to_bytes(2, "big"))
+        + function_marker(fingerprint.function)
     )
 
 
-def split(data: bytes) -> tuple[bytes, Asked | None]:
+def split_attachment(data: bytes) -> tuple[bytes, CallFingerprint | None]:
     """Return the attachment and its fingerprint, which is None if an older release wrote it."""
-    end = len(data) - _MARK - _SIZE
-    size = _read(data[end : end + _SIZE]) if end > 0 else None
+    end = len(data) - _MARKER_LENGTH - _SIZE_LENGTH
+    size = _decode_whitespace(data[end : end + _SIZE_LENGTH]) if end > 0 else None
     if size is None:
         return data, None
     start = end - 4 * int.from_bytes(size, "big")
-    payload = _read(data[start:end]) if start >= 0 else None
+    payload = _decode_whitespace(data[start:end]) if start >= 0 else None
     try:
-        return data[:start], msgspec.msgpack.decode(payload or b"", type=Asked)
+        return data[:start], msgspec.msgpack.decode(payload or b"", type=CallFingerprint)
     except msgspec.MsgspecError:
         return data, None
 
 
-def _in_blanks(data: bytes) -> bytes:
-    return b"".join([_FOUR[byte] for byte in data])
+def _encode_whitespace(data: bytes) -> bytes:
+    return b"".join([_ENCODED_BYTES[byte] for byte in data])
 
 
-def _read(encoded: bytes) -> bytes | None:
+def _decode_whitespace(encoded: bytes) -> bytes | None:
     """Invert `_encode_whitespace`. Return None if the input is not such an encoding."""
-    if not encoded or encoded.strip(_BLANKS):
+    if not encoded or encoded.strip(_WHITESPACE):
         return None
-    digits = encoded.translate(bytes.maketrans(_BLANKS, b"0123"))
+    digits = encoded.translate(bytes.maketrans(_WHITESPACE, b"0123"))
     return int(digits, 4).to_bytes(len(encoded) // 4, "big")

@@ -12,23 +12,23 @@ import logging
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.logs import log_transaction
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 logger = logging.getLogger("syncpoint.transactional")
 
-PLACES_MOST = 1000
+MAX_REPORTED_CALL_SITES = 1000
 
-_told: set[tuple[str, str]] = set()
+_reported: set[tuple[str, str]] = set()
 """The pairs of participant and call site that have already been logged."""
 
 
-def beside(participant: Participant) -> GlobalTransaction | None:
+def active_transaction_for(participant: Participant) -> GlobalTransaction | None:
     """Return the running transaction that the participant's writes should belong to, if any.
 
     Work that continues after the transaction's body has returned belongs to no transaction.
     """
-    transaction = running()
+    transaction = active_transaction()
     if transaction is None or transaction.is_left or transaction.is_over:
         return None
     engine = transaction._engine
@@ -37,7 +37,9 @@ def beside(participant: Participant) -> GlobalTransaction | None:
     return None if engine.settings.unenlisted_work == "allow" else transaction
 
 
-def tell(transaction: GlobalTransaction, participant: Participant, call_site: str) -> None:
+def report_unenlisted_write(
+    transaction: GlobalTransaction, participant: Participant, call_site: str
+) -> None:
     """Log an unenlisted write, once per participant and call site.
 
     Raises:
@@ -58,9 +60,9 @@ def tell(transaction: GlobalTransaction, participant: Participant, call_site: st
     if transaction._engine.settings.unenlisted_work == "refuse":
         transaction.doom(TransactionAborted(reason, transaction_id=transaction.id_in_logs))
         raise TransactionError(reason)
-    if (name, call_site) in _told or len(_told) >= PLACES_MOST:
+    if (name, call_site) in _reported or len(_reported) >= MAX_REPORTED_CALL_SITES:
         return
-    _told.add((name, call_site))
+    _reported.add((name, call_site))
     fields = {"participant": name, "place": call_site}
     log_transaction(
         logger, logging.WARNING, transaction.id_in_logs, "not-enlisted", "%s", reason, **fields

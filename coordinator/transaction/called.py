@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.driver import Driver
+from syncpoint.coordinator.engine.driver import TransactionDriver
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.events import CommitRequested, Enlisted
-from syncpoint.coordinator.log.base import Log, Mark, Proposal
+from syncpoint.coordinator.log.base import CompletionMark, Log, Proposal
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -31,16 +31,16 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.protocol import Transaction
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.protocol import TransactionStateMachine
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalTransaction
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.engine.engine import Engine
-    from syncpoint.coordinator.participant import Carrier, EndsBranches, Participant
+    from syncpoint.coordinator.engine.engine import TransactionEngine
+    from syncpoint.coordinator.participant import BranchCompleter, LoggingLastResource, Participant
 
 
-class Votes(msgspec.Struct, frozen=True):
+class CalleeVotes(msgspec.Struct, frozen=True):
     """The votes that a called service returns at the end of a call.
 
     Attributes:
@@ -54,15 +54,15 @@ class Votes(msgspec.Struct, frozen=True):
     retryable: bool = False
 
 
-class _ToTheCaller:
+class _CalleeContext:
     """A `DriverContext` that captures the commit proposal for the caller instead of logging it."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: TransactionEngine) -> None:
         self.log = cast(Log, self)
-        self.measures = engine.measures
+        self.stats = engine.stats
         self.participants = engine.participants
-        self.prompt = engine.prompt
-        self.carriers: Mapping[str, Carrier] = {}
+        self.fast_path = engine.fast_path
+        self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.retry_first = engine.retry_first
         self.retry_most = engine.retry_most
         self.report = engine.log.report
@@ -73,14 +73,14 @@ class _ToTheCaller:
         self.proposed.set_result(proposal.decision)
         await asyncio.get_running_loop().create_future()
 
-    def mark(self, mark: Mark) -> None:
+    def record_completion(self, mark: CompletionMark) -> None:
         """Do nothing: the caller records the completion of branches."""
 
-    def ended(self, driver: Driver) -> None:
+    def on_driver_done(self, driver: TransactionDriver) -> None:
         """Do nothing: the engine does not track callees, as several may share a transaction id."""
 
 
-class CalledTransaction(GlobalTransaction):
+class CalleeTransaction(GlobalTransaction):
     """The part of a caller's transaction that one request performs in this service.
 
     It must be created on the engine's loop, and is finished only by `vote`.
@@ -95,31 +95,33 @@ class CalledTransaction(GlobalTransaction):
 
     def __init__(
         self,
-        engine: Engine,
+        engine: TransactionEngine,
         name: TransactionId,
         seconds: float,
         *,
         blocking: bool | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        self._around = _ToTheCaller(engine)
+        self._context = _CalleeContext(engine)
         deadline = asyncio.get_running_loop().time() + seconds
-        driver = Driver(self._around, Transaction(name, private=False), deadline=deadline)
-        tracing.watch(driver, headers)
+        driver = TransactionDriver(
+            self._context, TransactionStateMachine(name, private=False), deadline=deadline
+        )
+        tracing.trace_transaction(driver, headers)
         super().__init__(engine, driver, seconds, blocking=bool(blocking))
-        self._has_face = blocking is not None
-        self._answered = False
+        self._is_mode_fixed = blocking is not None
+        self._has_voted = False
         self.expire_at_the_deadline()
 
     @property
     def has_ended(self) -> bool:
         """True once it has voted. Later work, such as a background task, is not part of it."""
-        return self._answered
+        return self._has_voted
 
     @property
-    def elsewhere(self) -> Mapping[BranchId, Participant]:
+    def remote_branches(self) -> Mapping[BranchId, Participant]:
         """For each branch of a service that this one called, the participant that finishes it."""
-        return self._driver.elsewhere
+        return self._driver.remote_branches
 
     @property
     def has_worked(self) -> bool:
@@ -127,13 +129,13 @@ class CalledTransaction(GlobalTransaction):
         return bool(self._driver.core.branches)
 
     @property
-    def doomed_by(self) -> TransactionAborted | None:
+    def abort_cause(self) -> TransactionAborted | None:
         """The reason why it will abort regardless of the handler's response, if any."""
-        return self._doom
+        return self._abort_cause
 
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
-        if not self._has_face:
-            self._has_face, self.blocking = True, blocking
+        if not self._is_mode_fixed:
+            self._is_mode_fixed, self.blocking = True, blocking
         super().refuse_unless_of(verb, blocking=blocking)
 
     def start_saga(self, start: SagaStart) -> SagaStart:
@@ -153,54 +155,54 @@ class CalledTransaction(GlobalTransaction):
             )
         return await super().enlist(participant)
 
-    def give_up(self, reason: str) -> None:
+    def abandon(self, reason: str) -> None:
         """Roll back, if still active or preparing, because the caller no longer needs the votes."""
         if self._driver.core.phase in (Phase.ACTIVE, Phase.PREPARING):
             self._abort(DEBUG, reason, retryable=True)
 
-    async def answer(self, error: BaseException | None) -> Votes:
+    async def vote(self, error: BaseException | None) -> CalleeVotes:
         """Finish the call: prepare and return the votes, or roll back if there is an error.
 
         Afterwards no connections are held, and the caller's decision resolves the prepared
         branches.
         """
         self.is_left = True
-        alarm_of(self.loop).clear(self)
+        get_deadline_timer(self.loop).clear(self)
         try:
-            if self._locks and error is None and self._doom is None:
+            if self._locks and error is None and self._abort_cause is None:
                 # The caller's decision does not check the locks that this service holds.
                 try:
                     await self._confirm_locks()
                 except asyncio.CancelledError:
-                    self.give_up("the call was cancelled")
+                    self.abandon("the call was cancelled")
                     raise
-            cause = error or self._doom
+            cause = error or self._abort_cause
             if cause is not None:
                 await self._roll_back(str(cause), cause)
                 retryable = bool(getattr(cause, "retryable", False))
-                return Votes(refusal=str(cause) or type(cause).__name__, retryable=retryable)
+                return CalleeVotes(refusal=str(cause) or type(cause).__name__, retryable=retryable)
             return await self._prepare()
         finally:
-            self._answered = True
-            tracing.end(self._driver)
-            if self.token is not None and self._admitted:
-                self.token.leave()
+            self._has_voted = True
+            tracing.end_trace(self._driver)
+            if self.token is not None and self._owns_slot:
+                self.token.release()
 
-    async def _prepare(self) -> Votes:
+    async def _prepare(self) -> CalleeVotes:
         driver, core = self._driver, self._driver.core
         if core.phase is Phase.ACTIVE:
             driver.post(CommitRequested())
         remaining = max(driver.deadline - self.loop.time(), 0.0)
-        done = self.loop.create_task(driver.until_over(remaining + GRACE_SECONDS))
-        awaited: set[asyncio.Future[Any]] = {done, self._around.proposed}
+        done = self.loop.create_task(driver.wait_done(remaining + GRACE_SECONDS))
+        awaited: set[asyncio.Future[Any]] = {done, self._context.proposed}
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         done.cancel()
-        if not self._around.proposed.done():
+        if not self._context.proposed.done():
             await asyncio.wait({self.look_for_waits()})
-            self.give_up(self._deadline_passed)
+            self.abandon(self._deadline_message)
             reason = self.why_late if self.expired else core.reason
-            return Votes(refusal=reason or self.why_late, retryable=core.retryable)
-        named = self._around.proposed.result().branches
+            return CalleeVotes(refusal=reason or self.why_late, retryable=core.retryable)
+        named = self._context.proposed.result().branches
         driver.abandon()
         prepared = {branch.id for branch in named}
         readers = [branch for branch in core.branches if branch.id not in prepared]
@@ -211,12 +213,12 @@ class CalledTransaction(GlobalTransaction):
         )
         await asyncio.gather(*commits, return_exceptions=True)
         if named:
-            self._engine.answered(core.id, driver.deadline)
-        return Votes(named)
+            self._engine.track_remote(core.id, driver.deadline)
+        return CalleeVotes(named)
 
 
 def enlist_votes(
-    transaction: GlobalTransaction, branches: Iterable[Branch], service: EndsBranches
+    transaction: GlobalTransaction, branches: Iterable[Branch], service: BranchCompleter
 ) -> None:
     """Add branches that a called service has prepared to the caller's transaction.
 
@@ -234,15 +236,17 @@ def enlist_votes(
         )
     for branch in branches:
         vote = Vote(VoteKind.PREPARED, branch.token)
-        driver.elsewhere[branch.id] = cast("Participant", service)  # it is never asked to prepare
+        driver.remote_branches[branch.id] = cast(
+            "Participant", service
+        )  # it is never asked to prepare
         driver.post(Enlisted(Branch(branch.xid, branch.participant), vote))
 
 
 def trace_headers(transaction: GlobalTransaction) -> Mapping[str, str]:
     """Return the headers that make a call's spans children of the transaction's span."""
-    return tracing.headers_of(transaction._driver)
+    return tracing.get_trace_headers(transaction._driver)
 
 
-def log_of(transaction: GlobalTransaction) -> Log:
+def get_decision_log(transaction: GlobalTransaction) -> Log:
     """Return the log that will record the transaction's decision."""
     return transaction._engine.log

@@ -15,7 +15,7 @@ from types import CodeType
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat, places
 from syncpoint.coordinator.transaction import unawaited
@@ -31,7 +31,7 @@ def current() -> GlobalTransaction | None:
     return _current.get()
 
 
-def running() -> GlobalTransaction | None:
+def active_transaction() -> GlobalTransaction | None:
     """Return the current transaction, or None in a task that has outlived it.
 
     A body that keeps running after its deadline, as a thread does, still counts as inside. The
@@ -41,19 +41,19 @@ def running() -> GlobalTransaction | None:
     return None if transaction is None else _unless_ended(transaction)
 
 
-def _doom_what_runs(reason: str) -> None:
-    transaction = running()
+def _mark_rollback_only(reason: str) -> None:
+    transaction = active_transaction()
     if transaction is not None:
         transaction.doom(TransactionAborted(reason, transaction_id=transaction.id_in_logs))
 
 
-unawaited.tell(_doom_what_runs)
+unawaited.add_listener(_mark_rollback_only)
 
 
-def waiting() -> GlobalTransaction | None:
+def enclosing_transaction() -> GlobalTransaction | None:
     """Return the active or suspended transaction that waits for the calling code, if any."""
     suspended = _suspended.get()
-    return running() or (None if suspended is None else _unless_ended(suspended))
+    return active_transaction() or (None if suspended is None else _unless_ended(suspended))
 
 
 def _unless_ended(transaction: GlobalTransaction) -> GlobalTransaction | None:
@@ -61,23 +61,23 @@ def _unless_ended(transaction: GlobalTransaction) -> GlobalTransaction | None:
 
 
 @contextmanager
-def outside() -> Iterator[None]:
+def suspend_transaction() -> Iterator[None]:
     """Run the block without a transaction, suspending the current one until the block ends."""
-    suspended = _suspended.set(waiting())
-    token = enter(None)
+    suspended = _suspended.set(enclosing_transaction())
+    token = set_current(None)
     try:
         yield
     finally:
-        leave(token)
+        reset_current(token)
         _suspended.reset(suspended)
 
 
-def enter(transaction: GlobalTransaction | None) -> Token[GlobalTransaction | None]:
+def set_current(transaction: GlobalTransaction | None) -> Token[GlobalTransaction | None]:
     """Set or clear the current transaction of the calling task or thread."""
     return _current.set(transaction)
 
 
-def leave(token: Token[GlobalTransaction | None]) -> None:
+def reset_current(token: Token[GlobalTransaction | None]) -> None:
     """Restore the transaction that was current before `set_current`.
 
     A framework may exit a block in a different context than it entered it in, for example with a
@@ -102,12 +102,12 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
             synchronous method was called on a running event loop.
     """
     if blocking:
-        refuse_on_a_running_loop(verb)
+        ensure_no_running_loop(verb)
     transaction = current()
     if transaction is None:
-        refuse_in_a_saga_function(asyncio_compat.running_loop())
+        ensure_not_in_saga_function(asyncio_compat.running_loop())
         within = "with coordinator.blocking" if blocking else "async with coordinator"
-        if bypassed := _called_bare():
+        if bypassed := _find_bypassed_decorator():
             raise TransactionError(
                 f"{verb} was called outside a transaction: {bypassed}() was called without its "
                 "@coordinator.transactional. A decorator below that one, such as @app.post, has "
@@ -122,9 +122,9 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
     return transaction
 
 
-def refuse_lock_inside(engine: Engine) -> None:
+def ensure_no_transaction_for_lock(engine: TransactionEngine) -> None:
     """Raise `TransactionError` if a transaction of `engine` is active, for a lock acquisition."""
-    transaction = running()
+    transaction = active_transaction()
     if transaction is not None and transaction.belongs_to(engine):
         raise TransactionError(
             "a lock was requested inside a transaction, and would be free before the commit: "
@@ -132,7 +132,7 @@ def refuse_lock_inside(engine: Engine) -> None:
         )
 
 
-def remember_decorated(function: Callable[..., Any]) -> None:
+def register_decorated(function: Callable[..., Any]) -> None:
     """Register a transactional function, or those in a task object, to detect direct calls."""
     attributes = {} if inspect.isroutine(function) else getattr(function, "__dict__", {})
     functions: list[Callable[..., Any]] = [
@@ -145,16 +145,16 @@ def remember_decorated(function: Callable[..., Any]) -> None:
             _decorated.add(code)
 
 
-def _called_bare() -> str:
+def _find_bypassed_decorator() -> str:
     """Return the name of a transactional function on the stack that bypassed its decorator."""
-    for frame in places.frames():
+    for frame in places.iter_frames():
         caller = frame.f_back
-        if frame.f_code in _decorated and (caller is None or not places.is_ours(caller)):
+        if frame.f_code in _decorated and (caller is None or not places.is_syncpoint_frame(caller)):
             return frame.f_code.co_name
     return ""
 
 
-def refuse_block(hint: str) -> Callable[..., NoReturn]:
+def wrong_context_manager(hint: str) -> Callable[..., NoReturn]:
     """Return a context manager method that raises `TransactionError` for the wrong `with`."""
 
     def reject(*_: object) -> NoReturn:
@@ -163,19 +163,19 @@ def refuse_block(hint: str) -> Callable[..., NoReturn]:
     return reject
 
 
-def refuse_on_a_running_loop(operation: str, hint: str = "use the asynchronous method") -> None:
+def ensure_no_running_loop(operation: str, hint: str = "use the asynchronous method") -> None:
     """Raise `ConfigurationError` if a synchronous call would block this thread's event loop."""
     loop = asyncio_compat.running_loop()
     if loop is None:
         return
-    refuse_in_a_saga_function(loop)
+    ensure_not_in_saga_function(loop)
     raise ConfigurationError(
         f"{operation} is synchronous and would stop the event loop that runs in this thread: "
         f"{hint}, or call it in a thread of its own"
     )
 
 
-def refuse_in_a_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
+def ensure_not_in_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
     """Raise `ConfigurationError` if `loop` runs a saga function, which must not do I/O."""
     function = getattr(loop, "saga_function", None)
     if function is not None:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     AlreadyDecided,
     ConfigurationError,
@@ -25,36 +25,50 @@ from syncpoint.coordinator.errors import (
     OutcomeUnknown,
     TransactionAborted,
 )
-from syncpoint.coordinator.transaction.asked import Asked
+from syncpoint.coordinator.transaction.asked import CallFingerprint
 from syncpoint.coordinator.transaction.context import (
-    outside,
-    refuse_on_a_running_loop,
-    remember_decorated,
+    ensure_no_running_loop,
+    register_decorated,
+    suspend_transaction,
 )
 from syncpoint.coordinator.transaction.keys import check_key
-from syncpoint.coordinator.transaction.locking import Locking
-from syncpoint.coordinator.transaction.propagation import Place, Propagation, place_of
-from syncpoint.coordinator.transaction.repeats import Repeats
-from syncpoint.coordinator.transaction.results import Results
-from syncpoint.coordinator.transaction.scope import BlockingScope, LoopHost, Options, Scope
+from syncpoint.coordinator.transaction.locking import CallLocks
+from syncpoint.coordinator.transaction.propagation import (
+    Propagation,
+    PropagationAction,
+    resolve_propagation,
+)
+from syncpoint.coordinator.transaction.repeats import CallFingerprinter
+from syncpoint.coordinator.transaction.results import ResultCodec
+from syncpoint.coordinator.transaction.scope import (
+    BlockingTransactionScope,
+    LoopHost,
+    TransactionOptions,
+    TransactionScope,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 RETRYABLE_SQLSTATES = ("40001", "40P01")
-_REPLANS = "RevalidateCachedQuery"
+_STALE_PLAN_FUNCTION = "RevalidateCachedQuery"
 """The PostgreSQL function that rejects a prepared statement after its tables were altered. The
 SQLSTATE alone is too broad: it covers every unsupported feature.
 """
-PAUSE_SECONDS_FIRST = 0.05
-PAUSE_SECONDS_MOST = 2.0
-ATTEMPTS_MOST = 100
-_OF_ITS_OWN = (Propagation.REQUIRED, Propagation.REQUIRES_NEW)
-_ALWAYS_IN_ONE = (*_OF_ITS_OWN, Propagation.MANDATORY)
-_KEPT_AS = {"celery": "run", "click": "callback", "dramatiq": "fn", "taskiq": "original_func"}
+INITIAL_BACKOFF_SECONDS = 0.05
+MAX_BACKOFF_SECONDS = 2.0
+MAX_ATTEMPTS = 100
+_CAN_BEGIN = (Propagation.REQUIRED, Propagation.REQUIRES_NEW)
+_ALWAYS_TRANSACTIONAL = (*_CAN_BEGIN, Propagation.MANDATORY)
+_TASK_FUNCTION_ATTRIBUTES = {
+    "celery": "run",
+    "click": "callback",
+    "dramatiq": "fn",
+    "taskiq": "original_func",
+}
 """For each library, the attribute in which its task or command objects store their function."""
 
 
-class How(msgspec.Struct, frozen=True, kw_only=True):
+class TransactionalOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The arguments of the decorator. `timeout` is in seconds."""
 
     timeout: float
@@ -63,19 +77,19 @@ class How(msgspec.Struct, frozen=True, kw_only=True):
     key: Callable[..., str] | None = None
     record_result: bool = False
     not_compared: Collection[str] = ()
-    locking: Locking | None = None
+    locking: CallLocks | None = None
 
-    def validate(self) -> How:
+    def validate(self) -> TransactionalOptions:
         """Return self, or raise `ConfigurationError` that names the invalid argument."""
         attempts = self.attempts
-        if not isinstance(attempts, int) or not 1 <= attempts <= ATTEMPTS_MOST:
-            raise ConfigurationError(f"attempts is {attempts!r}: give 1 to {ATTEMPTS_MOST}")
+        if not isinstance(attempts, int) or not 1 <= attempts <= MAX_ATTEMPTS:
+            raise ConfigurationError(f"attempts is {attempts!r}: give 1 to {MAX_ATTEMPTS}")
         if self.key is not None and not callable(self.key):
             raise ConfigurationError(
                 f"idempotency_key is {self.key!r}: give a function that gets the call's arguments "
                 "and returns the key"
             )
-        if self.key is not None and self.propagation not in _OF_ITS_OWN:
+        if self.key is not None and self.propagation not in _CAN_BEGIN:
             raise ConfigurationError(
                 "idempotency_key needs a transaction of its own, which the propagation "
                 f"'{self.propagation}' never begins: leave one of them out"
@@ -85,7 +99,7 @@ class How(msgspec.Struct, frozen=True, kw_only=True):
                 f"lock is {self.locking.names!r}: give a function that gets the call's arguments "
                 "and returns the name, such as lambda order: f'stock/{order.sku}'"
             )
-        if self.locking is not None and self.propagation not in _OF_ITS_OWN:
+        if self.locking is not None and self.propagation not in _CAN_BEGIN:
             raise ConfigurationError(
                 f"a lock belongs around a transaction, which the propagation '{self.propagation}' "
                 "never begins: leave one of them out"
@@ -100,31 +114,38 @@ class How(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-def decorate(function: F, config: How, engine: Callable[[], Engine], host: LoopHost) -> F:
+def decorate(
+    function: F,
+    config: TransactionalOptions,
+    engine: Callable[[], TransactionEngine],
+    host: LoopHost,
+) -> F:
     """Return a transactional wrapper of the same kind and signature as `function`."""
     if isinstance(function, staticmethod | classmethod):
         inner = decorate(function.__func__, config, engine, host)
         return type(function)(inner)
-    if (attribute := _kept_as(function)) is not None:
+    if (attribute := _get_task_attribute(function)) is not None:
         inner = decorate(getattr(function, attribute), config, engine, host)
         setattr(function, attribute, inner)  # keep the task object, which workers look up
         return function
-    refuse_what_has_no_body(function)
-    if config.propagation in _ALWAYS_IN_ONE:
-        remember_decorated(function)
-    body = _Body(function, config)
+    ensure_decoratable(function)
+    if config.propagation in _ALWAYS_TRANSACTIONAL:
+        register_decorated(function)
+    body = _TransactionalFunction(function, config)
     if is_coroutine_function(function):
-        return _asynchronous(function, body, engine)
-    return _synchronous(function, body, host)
+        return _wrap_async(function, body, engine)
+    return _wrap_sync(function, body, host)
 
 
-def _asynchronous(function: F, body: _Body, engine: Callable[[], Engine]) -> F:
-    async def run_once(options: Options, args: Any, kwargs: Any) -> Any:
-        scope = Scope(engine, options)
+def _wrap_async(
+    function: F, body: _TransactionalFunction, engine: Callable[[], TransactionEngine]
+) -> F:
+    async def run_once(options: TransactionOptions, args: Any, kwargs: Any) -> Any:
+        scope = TransactionScope(engine, options)
         try:
             transaction = await scope.__aenter__()
         except AlreadyDecided as decided:
-            return body.first_result(decided, options.asked)
+            return body.get_recorded_result(decided, options.fingerprint)
         try:
             result = await function(*args, **kwargs)
             if options.key is not None and body.results is not None:
@@ -135,48 +156,50 @@ def _asynchronous(function: F, body: _Body, engine: Callable[[], Engine]) -> F:
         await scope.__aexit__(None, None, None)
         return result
 
-    async def run_with_locks(action: Place, options: Options, args: Any, kwargs: Any) -> Any:
-        locking = body.how.locking
+    async def run_with_locks(
+        action: PropagationAction, options: TransactionOptions, args: Any, kwargs: Any
+    ) -> Any:
+        locking = body.config.locking
         if locking is None:
             return await run_once(options, args, kwargs)
-        if action is Place.JOINS:
-            locking.refuse_to_join(body.name, args, kwargs)
+        if action is PropagationAction.JOIN:
+            locking.ensure_held_by_outer(body.name, args, kwargs)
             return await run_once(options, args, kwargs)
-        async with locking.around(options.timeout, args, kwargs):
+        async with locking.hold(options.timeout, args, kwargs):
             return await run_once(options, args, kwargs)
 
     @functools.wraps(function)
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        action = place_of(body.how.propagation, body.name)
-        if action is Place.WITHOUT:
-            with outside():
+        action = resolve_propagation(body.config.propagation, body.name)
+        if action is PropagationAction.NO_TRANSACTION:
+            with suspend_transaction():
                 return await function(*args, **kwargs)
-        options = body.options(args, kwargs)
-        attempts = body.how.attempts if action is Place.BEGINS else 1
+        options = body.options_for_call(args, kwargs)
+        attempts = body.config.attempts if action is PropagationAction.BEGIN else 1
         for attempt in range(1, attempts):
             try:
                 return await run_with_locks(action, options, args, kwargs)
             except Exception as error:
-                if not another_attempt_may_help(error):
+                if not is_retryable(error):
                     raise
-            await asyncio.sleep(pause_before(attempt))
+            await asyncio.sleep(backoff_delay(attempt))
         return await run_with_locks(action, options, args, kwargs)
 
     return wrapper  # type: ignore[return-value]
 
 
-def _synchronous(function: F, body: _Body, host: LoopHost) -> F:
+def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
     def call(args: Any, kwargs: Any) -> Any:
         result = function(*args, **kwargs)
-        body.refuse_unfinished(result)
+        body.ensure_not_deferred(result)
         return result
 
-    def run_once(options: Options, args: Any, kwargs: Any) -> Any:
-        scope = BlockingScope(host, options)
+    def run_once(options: TransactionOptions, args: Any, kwargs: Any) -> Any:
+        scope = BlockingTransactionScope(host, options)
         try:
             transaction = scope.__enter__()
         except AlreadyDecided as decided:
-            return body.first_result(decided, options.asked)
+            return body.get_recorded_result(decided, options.fingerprint)
         try:
             result = call(args, kwargs)
             if options.key is not None and body.results is not None:
@@ -187,47 +210,51 @@ def _synchronous(function: F, body: _Body, host: LoopHost) -> F:
         scope.__exit__(None, None, None)
         return result
 
-    def run_with_locks(action: Place, options: Options, args: Any, kwargs: Any) -> Any:
-        locking = body.how.locking
+    def run_with_locks(
+        action: PropagationAction, options: TransactionOptions, args: Any, kwargs: Any
+    ) -> Any:
+        locking = body.config.locking
         if locking is None:
             return run_once(options, args, kwargs)
-        if action is Place.JOINS:
-            locking.refuse_to_join(body.name, args, kwargs)
+        if action is PropagationAction.JOIN:
+            locking.ensure_held_by_outer(body.name, args, kwargs)
             return run_once(options, args, kwargs)
-        with locking.around_blocking(options.timeout, args, kwargs):
+        with locking.hold_blocking(options.timeout, args, kwargs):
             return run_once(options, args, kwargs)
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        action = place_of(body.how.propagation, body.name)
-        if action is Place.WITHOUT:
-            with outside():
+        action = resolve_propagation(body.config.propagation, body.name)
+        if action is PropagationAction.NO_TRANSACTION:
+            with suspend_transaction():
                 return call(args, kwargs)
-        refuse_on_a_running_loop(
+        ensure_no_running_loop(
             f"{body.name} is not a coroutine function, so its transaction", hint=body.hint
         )
-        options = body.options(args, kwargs)
-        attempts = body.how.attempts if action is Place.BEGINS else 1
+        options = body.options_for_call(args, kwargs)
+        attempts = body.config.attempts if action is PropagationAction.BEGIN else 1
         for attempt in range(1, attempts):
             try:
                 return run_with_locks(action, options, args, kwargs)
             except Exception as error:
-                if not another_attempt_may_help(error):
+                if not is_retryable(error):
                     raise
-            time.sleep(pause_before(attempt))
+            time.sleep(backoff_delay(attempt))
         return run_with_locks(action, options, args, kwargs)
 
     return wrapper  # type: ignore[return-value]
 
 
-class _Body:
+class _TransactionalFunction:
     """The state shared by all calls of one decorated function."""
 
-    def __init__(self, function: Callable[..., Any], config: How) -> None:
-        self.name = f"{name_of(function)}()"
-        self.how = config
-        self.results = Results(function, self.name) if config.record_result else None
-        self.repeats = Repeats(function, self.name, config.not_compared) if config.key else None
+    def __init__(self, function: Callable[..., Any], config: TransactionalOptions) -> None:
+        self.name = f"{get_function_name(function)}()"
+        self.config = config
+        self.results = ResultCodec(function, self.name) if config.record_result else None
+        self.fingerprinter = (
+            CallFingerprinter(function, self.name, config.not_compared) if config.key else None
+        )
 
     @property
     def hint(self) -> str:
@@ -236,32 +263,34 @@ class _Body:
             "function"
         )
 
-    def options(self, args: Any, kwargs: Any) -> Options:
-        config = self.how
+    def options_for_call(self, args: Any, kwargs: Any) -> TransactionOptions:
+        config = self.config
         key = fingerprint = None
-        if config.key is not None and self.repeats is not None:
-            fingerprint = self.repeats.asked(
+        if config.key is not None and self.fingerprinter is not None:
+            fingerprint = self.fingerprinter.fingerprint(
                 key := check_key(config.key(*args, **kwargs)), args, kwargs
             )
-        return Options(
+        return TransactionOptions(
             timeout=config.timeout,
             propagation=config.propagation,
             key=key,
-            asked=fingerprint,
-            what=self.name,
+            fingerprint=fingerprint,
+            description=self.name,
         )
 
-    def first_result(self, decided: AlreadyDecided, fingerprint: Asked | None) -> Any:
+    def get_recorded_result(
+        self, decided: AlreadyDecided, fingerprint: CallFingerprint | None
+    ) -> Any:
         """Return the result recorded by the key's commit, or raise `decided` if there is none.
 
         Raises:
             ConfigurationError: The key was used by another function or for a different request.
         """
-        if self.repeats is not None and fingerprint is not None:
-            self.repeats.refuse_another(decided, fingerprint)
+        if self.fingerprinter is not None and fingerprint is not None:
+            self.fingerprinter.ensure_same_request(decided, fingerprint)
         if self.results is None or not decided.attachment:
             raise decided
-        if not self.results.may_be_in(decided.attachment):
+        if not self.results.matches_function(decided.attachment):
             raise ConfigurationError(
                 f"{self.name} was called with idempotency key {decided.key!r}, under which another "
                 f"function has committed transaction {decided.transaction_id}, or this one when it "
@@ -269,7 +298,7 @@ class _Body:
             ) from decided
         return self.results.decode(decided.attachment)
 
-    def refuse_unfinished(self, result: object) -> None:
+    def ensure_not_deferred(self, result: object) -> None:
         """Raise `ConfigurationError` if the function returned an awaitable or a generator."""
         if inspect.iscoroutine(result) or inspect.isgenerator(result):
             result.close()
@@ -281,30 +310,30 @@ class _Body:
         )
 
 
-def another_attempt_may_help(error: BaseException) -> bool:
+def is_retryable(error: BaseException) -> bool:
     """Return True if running the function again may succeed. False if the outcome is unknown."""
     if isinstance(error, OutcomeUnknown | HeuristicOutcome | AlreadyDecided):
         return False
     if isinstance(error, TransactionAborted) and error.retryable:
         return True
     return any(
-        getattr(cause, "sqlstate", None) in RETRYABLE_SQLSTATES or is_outdated(cause)
-        for cause in causes(error)
+        getattr(cause, "sqlstate", None) in RETRYABLE_SQLSTATES or is_stale_plan_error(cause)
+        for cause in walk_causes(error)
     )
 
 
-def is_outdated(error: BaseException) -> bool:
+def is_stale_plan_error(error: BaseException) -> bool:
     """Return True if a prepared statement predates a schema change and must be prepared again."""
-    return getattr(getattr(error, "diag", None), "source_function", None) == _REPLANS
+    return getattr(getattr(error, "diag", None), "source_function", None) == _STALE_PLAN_FUNCTION
 
 
-def pause_before(attempt: int) -> float:
+def backoff_delay(attempt: int) -> float:
     """Return the seconds to wait before a retry, with full jitter (AWS, "Exponential Backoff")."""
-    ceiling: float = min(PAUSE_SECONDS_FIRST * 2**attempt, PAUSE_SECONDS_MOST)
+    ceiling: float = min(INITIAL_BACKOFF_SECONDS * 2**attempt, MAX_BACKOFF_SECONDS)
     return random.uniform(0.0, ceiling)
 
 
-def causes(error: BaseException) -> Iterator[BaseException]:
+def walk_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and all its causes, including group members and DBAPI errors."""
     seen: set[int] = set()
     pending: list[BaseException | None] = [error]
@@ -321,18 +350,21 @@ def causes(error: BaseException) -> Iterator[BaseException]:
             pending += cause.exceptions
 
 
-def name_of(function: Callable[..., Any]) -> str:
+def get_function_name(function: Callable[..., Any]) -> str:
     """Return a function's name for messages. It is the same in every process."""
     while isinstance(function, functools.partial):
         function = function.func
     return getattr(function, "__qualname__", type(function).__qualname__)
 
 
-def _kept_as(function: object) -> str | None:
+def _get_task_attribute(function: object) -> str | None:
     if inspect.isroutine(function):
         return None
     packages = (name.__module__.partition(".")[0] for name in type(function).__mro__)
-    return next((_KEPT_AS[name] for name in packages if name in _KEPT_AS), None)
+    return next(
+        (_TASK_FUNCTION_ATTRIBUTES[name] for name in packages if name in _TASK_FUNCTION_ATTRIBUTES),
+        None,
+    )
 
 
 def is_coroutine_function(function: Callable[..., Any]) -> bool:
@@ -341,8 +373,8 @@ def is_coroutine_function(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(type(function).__call__)
 
 
-def refuse_what_has_no_body(function: Any) -> None:
-    name = name_of(function)
+def ensure_decoratable(function: Any) -> None:
+    name = get_function_name(function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigurationError(
             f"{name} is a generator function, whose body runs while its caller takes values: "

@@ -17,37 +17,37 @@ import msgspec
 encode = msgspec.json.Encoder(order="deterministic", enc_hook=repr).encode
 
 
-class Essence:
+class Canonicalizer:
     """Converts recordable values to a canonical form. Digests in saga journals depend on it."""
 
-    plain = frozenset({str, int, float, bool, type(None), bytes})
+    plain_types = frozenset({str, int, float, bool, type(None), bytes})
     """The types whose values are already canonical."""
 
-    def of(self, value: Any) -> Any:
+    def canonicalize(self, value: Any) -> Any:
         """Return nested lists, dicts and scalars that are equal whenever the inputs are equal."""
         cls = type(value)
-        if cls in self.plain:
+        if cls in self.plain_types:
             return value
-        layout = record_of(cls)  # type: ignore[arg-type]
+        layout = get_record_layout(cls)  # type: ignore[arg-type]
         if layout is not None:
-            entries = self.fields(layout, value)
+            entries = self.extract_fields(layout, value)
             for name, item in entries.items():
-                if type(item) not in self.plain:
-                    entries[name] = self.of(item)
-            entries = self.named(entries)
+                if type(item) not in self.plain_types:
+                    entries[name] = self.canonicalize(item)
+            entries = self.filter_named(entries)
             return entries if layout.tag is None else [layout.tag, entries]
         if isinstance(value, dict):
-            entries = {key: self.of(item) for key, item in value.items()}
+            entries = {key: self.canonicalize(item) for key, item in value.items()}
             if all(isinstance(key, str) for key in entries):
-                return self.named(entries)
-            return self.in_order(entries.items())
+                return self.filter_named(entries)
+            return self.sort_items(entries.items())
         if isinstance(value, list | tuple):
-            return [self.of(item) for item in value]
+            return [self.canonicalize(item) for item in value]
         if isinstance(value, set | frozenset):
-            return self.in_order(self.of(item) for item in value)
-        return self.other(value)
+            return self.sort_items(self.canonicalize(item) for item in value)
+        return self.convert_scalar(value)
 
-    def fields(self, layout: Record, value: object) -> dict[str, Any]:
+    def extract_fields(self, layout: RecordLayout, value: object) -> dict[str, Any]:
         """Return the fields of `value` that differ from their defaults."""
         entries = dict(zip(layout.names, layout.values(value), strict=False))
         for name, default in layout.defaults:
@@ -55,20 +55,20 @@ class Essence:
                 del entries[name]
         return entries
 
-    def named(self, entries: dict[str, Any]) -> dict[str, Any]:
+    def filter_named(self, entries: dict[str, Any]) -> dict[str, Any]:
         """Filter the entries of a record or a dict with string keys. A hook for subclasses."""
         return entries
 
-    def in_order(self, parts: Iterable[Any]) -> list[Any]:
+    def sort_items(self, parts: Iterable[Any]) -> list[Any]:
         """Return the parts as a list that does not depend on their order."""
         return sorted(map(encode, parts))
 
-    def other(self, value: object) -> object:
+    def convert_scalar(self, value: object) -> object:
         """Convert a value that is not plain, a record or a container. A hook for subclasses."""
         return value
 
 
-class Record:
+class RecordLayout:
     """The fields and defaults of a dataclass, a msgspec struct or a pydantic model."""
 
     def __init__(
@@ -81,24 +81,27 @@ class Record:
         self.names = tuple(names)
         # Two extra attributes ensure that the getter always returns a tuple.
         self.values = attrgetter(*self.names, "__class__", "__class__")
-        self.fixed = tuple(constant_defaults)
-        self.made = tuple(default_factories)
+        self.constant_defaults = tuple(constant_defaults)
+        self.default_factories = tuple(default_factories)
         self.tag = tag
 
     @cached_property
     def defaults(self) -> tuple[tuple[str, Any], ...]:
         """All defaults. Each factory is called once, on first access."""
-        return (*self.fixed, *((name, factory()) for name, factory in self.made))
+        return (
+            *self.constant_defaults,
+            *((name, factory()) for name, factory in self.default_factories),
+        )
 
 
 @cache
-def record_of(cls: type) -> Record | None:
+def get_record_layout(cls: type) -> RecordLayout | None:
     """Return the layout of a class, or None if it is not a record type."""
     if issubclass(cls, msgspec.Struct):
         tag = cls.__struct_config__.tag
-        return _record(msgspec.structs.fields(cls), msgspec.NODEFAULT, tag)
+        return _layout_from_fields(msgspec.structs.fields(cls), msgspec.NODEFAULT, tag)
     if dataclasses.is_dataclass(cls):
-        return _record(dataclasses.fields(cls), dataclasses.MISSING)
+        return _layout_from_fields(dataclasses.fields(cls), dataclasses.MISSING)
     model_fields: dict[str, Any] | None = getattr(cls, "model_fields", None)
     if model_fields is None:
         return None
@@ -108,12 +111,14 @@ def record_of(cls: type) -> Record | None:
             constant_defaults.append((name, field.get_default()))
         elif not (field.is_required() or getattr(field, "default_factory_takes_validated_data", 0)):
             default_factories.append((name, field.default_factory))
-    return Record(model_fields, constant_defaults, default_factories)
+    return RecordLayout(model_fields, constant_defaults, default_factories)
 
 
-def _record(fields: Iterable[Any], missing: object, tag: str | int | None = None) -> Record:
+def _layout_from_fields(
+    fields: Iterable[Any], missing: object, tag: str | int | None = None
+) -> RecordLayout:
     fields = tuple(fields)
-    return Record(
+    return RecordLayout(
         [field.name for field in fields],
         [(field.name, field.default) for field in fields if field.default is not missing],
         [

@@ -13,16 +13,20 @@ from typing import Any, Protocol
 
 from syncpoint.coordinator.errors import OutcomeUnknown
 from syncpoint.coordinator.model import Outcome, TransactionId
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at
-from syncpoint.coordinator.transaction.unawaited import HandedOut
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+)
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 logger = logging.getLogger("syncpoint.transactional")
 
-BeforeCommit = Callable[[], Awaitable[None] | None]
-AfterEnd = Callable[[Outcome], Awaitable[None] | None]
+BeforeCommitCallback = Callable[[], Awaitable[None] | None]
+AfterCompletionCallback = Callable[[Outcome], Awaitable[None] | None]
 
 
-class Companion(Protocol):
+class CoordinatorExtension(Protocol):
     """A component, such as `Sagas`, that opens after its coordinator and closes before it."""
 
     async def opened(self) -> None:
@@ -35,7 +39,7 @@ class Companion(Protocol):
         """Fail all waiters with `error`, after a test has simulated a crash of the coordinator."""
 
 
-class Hooks:
+class TransactionHooks:
     """The callbacks of one transaction, in order of registration.
 
     `outside_work_checks` run after the body has returned or raised, and determine whether a called
@@ -47,25 +51,25 @@ class Hooks:
     """The transaction's id, for log records."""
 
     def __init__(self) -> None:
-        self.before_commit: list[BeforeCommit] = []
-        self.after_end: list[AfterEnd] = []
-        self.doubts: list[Callable[[], Awaitable[None]]] = []
-        self.unknown: dict[str, OutcomeUnknown] = {}
-        self._handed_out: HandedOut | None = None
+        self.before_commit: list[BeforeCommitCallback] = []
+        self.after_end: list[AfterCompletionCallback] = []
+        self.outside_work_checks: list[Callable[[], Awaitable[None]]] = []
+        self.unknown_outcomes: dict[str, OutcomeUnknown] = {}
+        self._await_tracker: AwaitTracker | None = None
 
     @property
-    def handed_out(self) -> HandedOut:
+    def await_tracker(self) -> AwaitTracker:
         """The tracker of coroutines that the body must await. It is checked before the commit."""
-        if self._handed_out is None:
-            self._handed_out = HandedOut()
-            self.before_commit.append(self._handed_out.refuse_what_is_left)
-        return self._handed_out
+        if self._await_tracker is None:
+            self._await_tracker = AwaitTracker()
+            self.before_commit.append(self._await_tracker.ensure_all_awaited)
+        return self._await_tracker
 
-    async def outside(self) -> OutcomeUnknown | None:
+    async def check_outside_work(self) -> OutcomeUnknown | None:
         """Return the error to raise if some work may persist regardless of the decision."""
-        checks, self.doubts = self.doubts, []
+        checks, self.outside_work_checks = self.outside_work_checks, []
         await asyncio.gather(*(check() for check in checks))
-        return next(iter(self.unknown.values()), None)
+        return next(iter(self.unknown_outcomes.values()), None)
 
     async def run_before_commit(self) -> None:
         """Run each callback once, including those that callbacks register. Exceptions propagate."""
@@ -90,7 +94,7 @@ class Hooks:
                 if result is not None:
                     await result
             except Exception as error:
-                self._failed(error)
+                self._log_failure(error)
             except BaseException as error:
                 interruption = error
         if interruption is not None:
@@ -102,14 +106,14 @@ class Hooks:
             try:
                 self.after_end.pop(0)(outcome)
             except Exception as error:
-                self._failed(error)
+                self._log_failure(error)
             except BaseException as error:  # Ctrl-C
                 interruption = error
         if interruption is not None:
             raise interruption
 
-    def _failed(self, error: Exception) -> None:
+    def _log_failure(self, error: Exception) -> None:
         message = "a call after the end of transaction %s raised %s at %s"
-        kind, location = kind_of(error), raised_at(error)
+        kind, location = describe_error_type(error), format_traceback_locations(error)
         fields: dict[str, Any] = {"transaction": self.transaction, "error": kind, "place": location}
         log_event(logger, logging.ERROR, "call-failed", message, *fields.values(), **fields)

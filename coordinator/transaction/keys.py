@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from syncpoint.coordinator.engine.driver import Driver
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.driver import TransactionDriver
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     AlreadyDecided,
     ConfigurationError,
@@ -24,18 +24,25 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.log.base import Attempt, BelowHorizon, KeyState, Log, Proposal, Record
+from syncpoint.coordinator.log.base import (
+    BelowHorizon,
+    DecisionRecord,
+    KeyAttempt,
+    KeyState,
+    Log,
+    Proposal,
+)
 from syncpoint.coordinator.model import ABORT, Claim, Outcome, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.logs import log_transaction
-from syncpoint.coordinator.transaction.asked import split
+from syncpoint.coordinator.transaction.asked import split_attachment
 from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS
 
 logger = logging.getLogger("syncpoint.keys")
 
-KEY_BYTES_MAX = 512
-SPACE = "key"
-POLL_SECONDS_FIRST = 0.01
-POLL_SECONDS_MOST = 0.25
+MAX_KEY_BYTES = 512
+KEY_SPACE = "key"
+INITIAL_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.25
 
 
 def check_key(key: object) -> str:
@@ -49,14 +56,14 @@ def check_key(key: object) -> str:
         size = len(key.encode())
     except UnicodeEncodeError as error:
         raise ConfigurationError(f"idempotency key {key!r:.80} is no text: {error}") from None
-    if not 1 <= size <= KEY_BYTES_MAX:
+    if not 1 <= size <= MAX_KEY_BYTES:
         raise ConfigurationError(
-            f"an idempotency key has 1 to {KEY_BYTES_MAX} bytes, this one {size}: {key!r:.80}"
+            f"an idempotency key has 1 to {MAX_KEY_BYTES} bytes, this one {size}: {key!r:.80}"
         )
     return key
 
 
-def refuse_to_join(key: str | None) -> None:
+def ensure_no_key_when_joining(key: str | None) -> None:
     """Raise `TransactionError` if a joining call has a key, which needs its own transaction."""
     if key is not None:
         raise TransactionError(
@@ -65,17 +72,17 @@ def refuse_to_join(key: str | None) -> None:
         )
 
 
-async def _at_once() -> bool:
+async def _always_expired() -> bool:
     return True
 
 
-async def end_attempt(
+async def resolve_attempt(
     log: Log,
     transaction: TransactionId,
     *,
-    is_over: Callable[[], Awaitable[bool]] = _at_once,
+    is_over: Callable[[], Awaitable[bool]] = _always_expired,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
-) -> Record | None:
+) -> DecisionRecord | None:
     """Wait until an attempt's outcome is final.
 
     A last resource that has not responded is waited for, since recovery queries it.
@@ -90,7 +97,7 @@ async def end_attempt(
         The record, or None if the log has purged transactions of that age. In that case the attempt
         committed only if it holds its claim.
     """
-    seconds = POLL_SECONDS_FIRST
+    seconds = INITIAL_POLL_SECONDS
     while True:
         reading = await log.read(transaction)
         record = reading.record
@@ -103,10 +110,10 @@ async def end_attempt(
                 return None
             continue
         await pause(seconds)
-        seconds = min(seconds * 2, POLL_SECONDS_MOST)
+        seconds = min(seconds * 2, MAX_POLL_SECONDS)
 
 
-async def begin_under(engine: Engine, key: str, timeout: float) -> Driver:
+async def begin_with_key(engine: TransactionEngine, key: str, timeout: float) -> TransactionDriver:
     """Wait until the key is free, then start a transaction under it.
 
     `timeout`, in seconds, covers both the wait and the transaction. The errors of `engine.begin`
@@ -120,7 +127,7 @@ async def begin_under(engine: Engine, key: str, timeout: float) -> Driver:
     deadline = engine.loop.time() + timeout
     try:
         async with asyncio.timeout_at(deadline + GRACE_SECONDS):
-            return await _begin_in_line(engine, key, timeout, deadline)
+            return await _begin_queued(engine, key, timeout, deadline)
     except TimeoutError as error:
         raise LogUnavailable(
             f"the log did not answer within {timeout:g} s, so nothing was begun under idempotency "
@@ -128,48 +135,50 @@ async def begin_under(engine: Engine, key: str, timeout: float) -> Driver:
         ) from error
 
 
-class _Line:
+class _KeyQueue:
     """The local callers that use one key. Only the first of them polls the log."""
 
     def __init__(self) -> None:
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self.callers = 0
-        self.former: TransactionId | None = None
+        self.blocking_transaction: TransactionId | None = None
         """The transaction that the first caller is waiting for."""
         self.decided: AlreadyDecided | None = None
 
 
-_lines: WeakKeyDictionary[Engine, dict[str, _Line]] = WeakKeyDictionary()
+_queues: WeakKeyDictionary[TransactionEngine, dict[str, _KeyQueue]] = WeakKeyDictionary()
 
 
-async def _begin_in_line(engine: Engine, key: str, timeout: float, deadline: float) -> Driver:
-    queues = _lines.setdefault(engine, {})
-    queue = queues.setdefault(check_key(key), _Line())
+async def _begin_queued(
+    engine: TransactionEngine, key: str, timeout: float, deadline: float
+) -> TransactionDriver:
+    queues = _queues.setdefault(engine, {})
+    queue = queues.setdefault(check_key(key), _KeyQueue())
     queue.callers += 1
     try:
         try:
             async with asyncio.timeout_at(deadline):
-                await queue.turn.acquire()
+                await queue.lock.acquire()
         except TimeoutError:
-            if queue.former is None:
+            if queue.blocking_transaction is None:
                 raise
-            raise _in_use(key, queue.former) from None
+            raise _key_in_use_error(key, queue.blocking_transaction) from None
         try:
             if queue.decided is not None:
-                raise _again(queue.decided)
-            return await _begin_in_turn(engine, key, timeout, deadline, queue)
+                raise _copy_error(queue.decided)
+            return await _acquire_key_and_begin(engine, key, timeout, deadline, queue)
         except AlreadyDecided as decided:
             queue.decided = decided
             raise
         finally:
-            queue.turn.release()
+            queue.lock.release()
     finally:
         queue.callers -= 1
         if not queue.callers:
             del queues[key]
 
 
-def _again(decided: AlreadyDecided) -> AlreadyDecided:
+def _copy_error(decided: AlreadyDecided) -> AlreadyDecided:
     """Copy the exception, so that each caller gets its own traceback."""
     return AlreadyDecided(
         decided.key,
@@ -180,7 +189,7 @@ def _again(decided: AlreadyDecided) -> AlreadyDecided:
     )
 
 
-def _in_use(key: str, transaction: TransactionId) -> TransactionAborted:
+def _key_in_use_error(key: str, transaction: TransactionId) -> TransactionAborted:
     return TransactionAborted(
         f"idempotency key {key!r} is in use by transaction {transaction}, which did not end before "
         "the deadline",
@@ -188,20 +197,24 @@ def _in_use(key: str, transaction: TransactionId) -> TransactionAborted:
     )
 
 
-async def _begin_in_turn(
-    engine: Engine, key: str, timeout: float, deadline: float, queue: _Line
-) -> Driver:
-    claim, expected = Claim(SPACE, key), None
+async def _acquire_key_and_begin(
+    engine: TransactionEngine, key: str, timeout: float, deadline: float, queue: _KeyQueue
+) -> TransactionDriver:
+    claim, expected = Claim(KEY_SPACE, key), None
     while True:
-        transaction = engine.draw()
-        attempt = Attempt(transaction, int(timeout * 1000), engine.member)
+        transaction = engine.generate_id()
+        attempt = KeyAttempt(transaction, int(timeout * 1000), engine.member)
         state = await engine.log.name_attempt(claim, attempt, expected)
         if state.committed and state.holder is not None:
-            _say(state.holder, "repeated", "key %r was committed by it: a repeat ends here", key)
+            _log_debug(
+                state.holder, "repeated", "key %r was committed by it: a repeat ends here", key
+            )
             subject = (
                 f"idempotency key {key!r} has committed transaction {state.holder}; its record"
             )
-            attachment, fingerprint = split(engine.payloads.decode(state.attachment, subject))
+            attachment, fingerprint = split_attachment(
+                engine.payloads.decode(state.attachment, subject)
+            )
             raise AlreadyDecided(
                 key,
                 transaction_id=state.holder,
@@ -211,48 +224,52 @@ async def _begin_in_turn(
             )
         if state.holder is None and state.attempt == attempt:
             remaining = deadline - engine.loop.time()
-            _say(transaction, "attempt", "acquired key %r", key)
+            _log_debug(transaction, "attempt", "acquired key %r", key)
             return engine.begin(remaining, (claim,), transaction)
-        queue.former = state.holder or (state.attempt.transaction if state.attempt else None)
-        expected = await _Former(engine, key, state, deadline).ended()
+        queue.blocking_transaction = state.holder or (
+            state.attempt.transaction if state.attempt else None
+        )
+        expected = await _PreviousAttempt(engine, key, state, deadline).resolve()
 
 
-class _Former:
+class _PreviousAttempt:
     """The attempt that currently holds a key, and that the caller must wait for or abort."""
 
-    def __init__(self, engine: Engine, key: str, state: KeyState, deadline: float) -> None:
+    def __init__(
+        self, engine: TransactionEngine, key: str, state: KeyState, deadline: float
+    ) -> None:
         self._engine = engine
         self._key = key
         self._state = state
         self._deadline = deadline
         self._loop = asyncio.get_running_loop()
-        self._free_at = self._loop.time() + _seconds_left(state.attempt, engine.clock.now_ms())
+        self._expires_at = self._loop.time() + _seconds_left(state.attempt, engine.clock.now_ms())
 
-    async def ended(self) -> TransactionId | None:
+    async def resolve(self) -> TransactionId | None:
         """Wait until the attempt's outcome is final. Return its id, or None if there is none."""
         attempt = self._state.attempt
         transaction = self._state.holder or (attempt.transaction if attempt is not None else None)
         if transaction is None:
             return None
-        _say(transaction, "awaited", "has key %r, for which another attempt waits", self._key)
+        _log_debug(transaction, "awaited", "has key %r, for which another attempt waits", self._key)
 
         async def is_over() -> bool:
-            if not await self._is_over():
+            if not await self._is_expired():
                 return False
             message = "its time under key %r is over, or its owner dead: abort is proposed"
-            _say(transaction, "superseded", message, self._key)
+            _log_debug(transaction, "superseded", message, self._key)
             return True
 
         pause = partial(self._sleep, transaction)
-        await end_attempt(self._engine.log, transaction, is_over=is_over, pause=pause)
+        await resolve_attempt(self._engine.log, transaction, is_over=is_over, pause=pause)
         return transaction
 
-    async def _is_over(self) -> bool:
+    async def _is_expired(self) -> bool:
         """Return True if the attempt has timed out or its owner is dead.
 
         A wrong result, from clock skew or a misjudged member, harms only the previous attempt.
         """
-        if self._loop.time() >= self._free_at:
+        if self._loop.time() >= self._expires_at:
             return True
         attempt, members = self._state.attempt, self._engine.members
         return attempt is not None and attempt.member not in await members.alive(promptly=True)
@@ -260,15 +277,15 @@ class _Former:
     async def _sleep(self, transaction: TransactionId, delay: float) -> None:
         remaining = self._deadline - self._loop.time()
         if remaining <= 0:
-            raise _in_use(self._key, transaction)
+            raise _key_in_use_error(self._key, transaction)
         await asyncio.sleep(min(delay, remaining))
 
 
-def _say(transaction: TransactionId, event_name: str, message: str, key: str) -> None:
+def _log_debug(transaction: TransactionId, event_name: str, message: str, key: str) -> None:
     log_transaction(logger, logging.DEBUG, transaction, event_name, message, key, key=key)
 
 
-def _seconds_left(attempt: Attempt | None, now_ms: int) -> float:
+def _seconds_left(attempt: KeyAttempt | None, now_ms: int) -> float:
     if attempt is None:
         return 0.0
     age_ms = max(now_ms - id_time_ms(attempt.transaction), 0)

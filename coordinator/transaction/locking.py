@@ -10,52 +10,55 @@ import msgspec
 
 from syncpoint.coordinator.errors import LockLost, TransactionAborted, TransactionError
 from syncpoint.coordinator.locks import rules
-from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHome
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockCoordinator
+from syncpoint.coordinator.transaction.context import active_transaction
 
-MARGIN_SECONDS = 5.0
+TTL_MARGIN_SECONDS = 5.0
 """Added to the transaction's timeout to get the lock's TTL, so that the lock outlasts it."""
 
 
-class Locking(msgspec.Struct, frozen=True):
+class CallLocks(msgspec.Struct, frozen=True):
     """The locks of a transactional function. `names` maps a call's arguments to lock names."""
 
-    coordinator: LockHome
+    coordinator: LockCoordinator
     names: Callable[..., str | Sequence[str]]
 
     @asynccontextmanager
-    async def around(self, seconds: float, args: Any, kwargs: Any) -> AsyncIterator[None]:
+    async def hold(self, seconds: float, args: Any, kwargs: Any) -> AsyncIterator[None]:
         """Hold the call's locks for a block that may take `seconds`, waiting as long for them.
 
         Raises:
             LockTimeout: The locks were not acquired in time.
             TransactionAborted: A lock was lost during the block. Retryable.
         """
-        with _told():
-            async with AsyncLock(self.coordinator, *self._terms(seconds, args, kwargs)):
+        with _abort_if_lock_lost():
+            async with AsyncLock(self.coordinator, *self._lock_arguments(seconds, args, kwargs)):
                 yield
 
     @contextmanager
-    def around_blocking(self, seconds: float, args: Any, kwargs: Any) -> Iterator[None]:
+    def hold_blocking(self, seconds: float, args: Any, kwargs: Any) -> Iterator[None]:
         """Hold the call's locks as `hold` does, in a thread."""
-        with _told(), BlockingLock(self.coordinator, *self._terms(seconds, args, kwargs)):
+        with (
+            _abort_if_lock_lost(),
+            BlockingLock(self.coordinator, *self._lock_arguments(seconds, args, kwargs)),
+        ):
             yield
 
-    def _terms(self, seconds: float, args: Any, kwargs: Any) -> tuple[Any, ...]:
-        return self._named(args, kwargs), seconds + MARGIN_SECONDS, seconds, True
+    def _lock_arguments(self, seconds: float, args: Any, kwargs: Any) -> tuple[Any, ...]:
+        return self._resolve_names(args, kwargs), seconds + TTL_MARGIN_SECONDS, seconds, True
 
-    def _named(self, args: Any, kwargs: Any) -> Sequence[str]:
+    def _resolve_names(self, args: Any, kwargs: Any) -> Sequence[str]:
         names = self.names(*args, **kwargs)
         return rules.check_names([names] if isinstance(names, str) else list(names))
 
-    def refuse_to_join(self, caller: str, args: Any, kwargs: Any) -> None:
+    def ensure_held_by_outer(self, caller: str, args: Any, kwargs: Any) -> None:
         """Raise `TransactionError` unless the transaction being joined holds the call's locks.
 
         Locks acquired now would be released before its commit.
         """
-        outer = running()
+        outer = active_transaction()
         held = outer.locked_names if outer is not None else ()
-        if missing := set(self._named(args, kwargs)).difference(held):
+        if missing := set(self._resolve_names(args, kwargs)).difference(held):
             raise TransactionError(
                 f"{caller} needs the lock {min(missing)!r} around its transaction, but one "
                 "is running "
@@ -65,7 +68,7 @@ class Locking(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _abort_if_lock_lost() -> Iterator[None]:
     """Turn `LockLost` into a retryable abort, since a retry acquires the lock again."""
     try:
         yield

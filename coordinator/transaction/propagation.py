@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from enum import Enum, StrEnum
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 
@@ -30,7 +30,7 @@ class Propagation(StrEnum):
     """Run without a transaction, or raise if there is one."""
 
     @classmethod
-    def read(cls, value: str) -> Propagation:
+    def parse(cls, value: str) -> Propagation:
         """Return the mode named `value`, or raise `ConfigurationError` that lists all modes."""
         try:
             return cls(value)
@@ -39,44 +39,44 @@ class Propagation(StrEnum):
             raise ConfigurationError(f"propagation is {value!r}: give one of {kinds}") from None
 
 
-class Place(Enum):
+class PropagationAction(Enum):
     """The effect of a propagation mode on one call."""
 
-    JOINS = "in the transaction that runs"
-    BEGINS = "in a transaction of its own"
-    WITHOUT = "in no transaction"
+    JOIN = "in the transaction that runs"
+    BEGIN = "in a transaction of its own"
+    NO_TRANSACTION = "in no transaction"
 
 
-def place_of(propagation: Propagation, caller: str) -> Place:
+def resolve_propagation(propagation: Propagation, caller: str) -> PropagationAction:
     """Return the action for a call made now. Raises `TransactionError` if the mode forbids it."""
-    inside = running() is not None
+    inside = active_transaction() is not None
     match propagation:
         case Propagation.REQUIRES_NEW:
-            return Place.BEGINS
+            return PropagationAction.BEGIN
         case Propagation.NOT_SUPPORTED:
-            return Place.WITHOUT
+            return PropagationAction.NO_TRANSACTION
         case Propagation.REQUIRED:
-            return Place.JOINS if inside else Place.BEGINS
+            return PropagationAction.JOIN if inside else PropagationAction.BEGIN
         case Propagation.SUPPORTS:
-            return Place.JOINS if inside else Place.WITHOUT
+            return PropagationAction.JOIN if inside else PropagationAction.NO_TRANSACTION
         case Propagation.MANDATORY:
             if not inside:
                 raise TransactionError(
                     f"{caller} has the propagation 'mandatory', but no transaction runs: call it "
                     "from a transactional function"
                 )
-            return Place.JOINS
+            return PropagationAction.JOIN
         case Propagation.NEVER:
             if inside:
                 raise TransactionError(
                     f"{caller} has the propagation 'never', but it was called in a transaction"
                 )
-            return Place.WITHOUT
+            return PropagationAction.NO_TRANSACTION
 
 
-def joined(engine: Engine) -> GlobalTransaction:
+def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
     """Return the active transaction, or raise `TransactionError` if it cannot be joined."""
-    outer = running()
+    outer = active_transaction()
     assert outer is not None
     if outer.is_over:
         raise TransactionError(

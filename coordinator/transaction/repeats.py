@@ -27,47 +27,57 @@ import msgspec
 
 from syncpoint.coordinator.errors import (
     AlreadyDecided,
-    AnotherRequest,
     ConfigurationError,
+    IdempotencyKeyConflict,
     did_you_mean,
 )
 from syncpoint.coordinator.model import id_time_ms
-from syncpoint.coordinator.transaction.asked import THE_KEY, Asked
-from syncpoint.coordinator.transaction.essence import Essence, Record, record_of
+from syncpoint.coordinator.transaction.asked import KEY_PLACEHOLDER, CallFingerprint
+from syncpoint.coordinator.transaction.essence import Canonicalizer, RecordLayout, get_record_layout
 
-TEXT_LENGTH_MOST = 40
-ARGUMENT_LENGTH_MOST = 120
+MAX_TEXT_LENGTH = 40
+MAX_ARGUMENT_LENGTH = 120
 """Longer texts are stored as a prefix and a digest."""
-KEY_LENGTH_MOST = 1024
+MAX_KEY_LENGTH = 1024
 """An upper bound on the length of a key, and of an argument that it is derived from."""
 
-_FROM_ELSEWHERE = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
+_INJECTION_MARKERS = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
 """The classes with which frameworks mark parameters that do not come from the request body."""
-_OTHERS = re.compile(r"[\W_]+")
+_NON_ALPHANUMERIC = re.compile(r"[\W_]+")
 _SECRET = re.compile(
     r"passw|passphrase|pwd|secret|token|credential|authori[sz]ation|cookie|card|cvv|cvc|iban"
     r"|(api|access|private)[-_]?key|(^|[-_])(auth|otp|pin)$",
     re.IGNORECASE,
 )
 _PASSWORD_IN_URL = re.compile(r"(://[^/?#@:\s]*:)[^/?#@\s]+@")
-_SENDING_SECONDS = 60
+_SEND_TIME_TOLERANCE_SECONDS = 60
 """A timestamp at most this much older than the call is treated as the call's send time."""
-_OF_ROWS = ("_meta", "_mapping")
+_ORM_ROW_ATTRIBUTES = ("_meta", "_mapping")
 """Attributes of Django and SQLAlchemy row classes. The first call may have changed the row."""
-_OF_DELIVERY = frozenset(
+_DELIVERY_FIELDS = frozenset(
     {
         *("ApproximateReceiveCount", "ReceiptHandle", "receiptHandle"),
         *("deliveryAttempt", "delivery_attempt"),
     }
 )
 """The message fields that queues (SQS, Pub/Sub) change on every delivery."""
-_LEAVES = frozenset({str, int, float, Decimal})
-_DRAWN = (date, time, UUID)
-_AS_TEXT = (date, time, timedelta, UUID, PurePath, IPv4Address, IPv6Address, Fraction, complex)
+_SCALAR_TYPES = frozenset({str, int, float, Decimal})
+_GENERATED_TYPES = (date, time, UUID)
+_STRINGIFIED_TYPES = (
+    date,
+    time,
+    timedelta,
+    UUID,
+    PurePath,
+    IPv4Address,
+    IPv6Address,
+    Fraction,
+    complex,
+)
 _encode = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
 
 
-class Repeats:
+class CallFingerprinter:
     """Fingerprints and compares the calls of one function. `name` identifies it in messages."""
 
     def __init__(
@@ -90,25 +100,29 @@ class Repeats:
                     f"{did_you_mean(str(excluded), sorted(known))}"
                 )
 
-    def asked(self, key: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Asked:
+    def fingerprint(
+        self, key: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> CallFingerprint:
         """Return the fingerprint of a call. An argument that cannot be compared has empty text."""
-        given = self._given((*self._args, *args), {**self._kwargs, **kwargs})
-        arguments, compared, normalized_key = {}, self._counts, _letters(key)
+        given = self._bind_arguments((*self._args, *args), {**self._kwargs, **kwargs})
+        arguments, compared, normalized_key = {}, self._compared_parameters, _normalize_key(key)
         nulls = {}
         for name, value in given.items():
             if name in compared:
                 is_key = (
-                    normalized_key and isinstance(value, str) and _letters(value) == normalized_key
+                    normalized_key
+                    and isinstance(value, str)
+                    and _normalize_key(value) == normalized_key
                 )
-                text = THE_KEY if is_key else _text(name, value)
+                text = KEY_PLACEHOLDER if is_key else _format_argument(name, value)
                 if not text or text != compared[name]:
                     arguments[name] = text
                 if text and (models := list(_explicit_nulls(value))):
                     paths = sorted(path for model in models for path in model)
                     nulls[name] = blake2b(_encode(paths), digest_size=6).hexdigest()
-        return Asked(self._name, arguments, nulls)
+        return CallFingerprint(self._name, arguments, nulls)
 
-    def refuse_another(self, decided: AlreadyDecided, current: Asked) -> None:
+    def ensure_same_request(self, decided: AlreadyDecided, current: CallFingerprint) -> None:
         """Raise `IdempotencyKeyConflict` if the key was used for a different request.
 
         Keys used by `transaction()` blocks or by older releases have no fingerprint, and pass.
@@ -118,7 +132,7 @@ class Repeats:
             return
         key, transaction = decided.key, decided.transaction_id
         if previous.function != current.function:
-            raise AnotherRequest(
+            raise IdempotencyKeyConflict(
                 f"{self._name} was called with idempotency key {key!r}, under which another "
                 f"function, {previous}, has committed transaction {transaction}, or this "
                 "one when it "
@@ -130,10 +144,12 @@ class Repeats:
         previous_arguments, current_arguments = previous.arguments, current.arguments
         differing = [
             name
-            for name in self._others(previous_arguments, current_arguments)
+            for name in self._differing_parameters(previous_arguments, current_arguments)
             if not (name in previous_arguments and name in current_arguments)
-            or not _differ_in_time(
-                _read(previous_arguments[name]), _read(current_arguments[name]), times
+            or not _equal_except_send_time(
+                _parse_argument(previous_arguments[name]),
+                _parse_argument(current_arguments[name]),
+                times,
             )
         ]
         differing += [
@@ -143,7 +159,7 @@ class Repeats:
         ]
         if differing:
             differ = f"{', '.join(differing)} {'differs' if len(differing) == 1 else 'differ'}"
-            raise AnotherRequest(
+            raise IdempotencyKeyConflict(
                 f"idempotency key {key!r} was used for another request: {previous} has committed "
                 f"transaction {transaction}, and {current} was not begun. Give each "
                 "request a key of "
@@ -154,19 +170,19 @@ class Repeats:
                 transaction_id=transaction,
             ) from decided
 
-    def _others(self, previous: dict[str, str], current: dict[str, str]) -> list[str]:
+    def _differing_parameters(self, previous: dict[str, str], current: dict[str, str]) -> list[str]:
         """Return the parameters in which two calls differ, allowing for a changed signature.
 
         A renamed parameter matches if its value is the same. A new parameter without a default is
         ignored, because the first call could not have passed it.
         """
-        known = (*self._counts, *self._not_compared)
+        known = (*self._compared_parameters, *self._not_compared)
         removed = [text for name, text in previous.items() if name not in known]
         differing = [
             name
             for name, text in previous.items()
             if name not in current
-            and self._counts.get(name, text) != text  # not the current default
+            and self._compared_parameters.get(name, text) != text  # not the current default
         ]
         new = []
         for name, text in current.items():
@@ -177,9 +193,11 @@ class Repeats:
                 removed.remove(text)
             elif text:
                 new.append(name)
-        return differing + [name for name in new if removed or self._counts[name] is not None]
+        return differing + [
+            name for name in new if removed or self._compared_parameters[name] is not None
+        ]
 
-    def _given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         for signature in self._signatures:
             try:
                 return signature.bind(*args, **kwargs).arguments
@@ -206,18 +224,20 @@ class Repeats:
         return signatures
 
     @functools.cached_property
-    def _counts(self) -> dict[str, str | None]:
+    def _compared_parameters(self) -> dict[str, str | None]:
         """The compared parameters, each with its default as text, or None if it has none."""
         compared: dict[str, str | None] = {}
         for signature in self._signatures:
             for position, (name, parameter) in enumerate(signature.parameters.items()):
                 is_self = position == 0 and name in ("self", "cls")
-                if not (is_self or name in self._not_compared or self._is_added(parameter)):
-                    compared.setdefault(name, _default(parameter))
+                if not (is_self or name in self._not_compared or self._is_injected(parameter)):
+                    compared.setdefault(name, _format_default(parameter))
         return compared
 
-    def _is_added(self, parameter: inspect.Parameter) -> bool:
-        """Return True if a framework injects the parameter, as with `Depends()` or `Header()`."""
+    def _is_injected(self, parameter: inspect.Parameter) -> bool:
+        """Return True if a framework injects the parameter, as with `Depends()` or
+        `ResponseHeader()`.
+        """
         annotation = parameter.annotation
         if isinstance(annotation, str):
             namespace = getattr(inspect.unwrap(self._function), "__globals__", {})
@@ -228,49 +248,49 @@ class Repeats:
                 annotation = None
         annotation = getattr(annotation, "__value__", annotation)
         markers = (parameter.default, *getattr(annotation, "__metadata__", ()))
-        return any(type(marker).__name__ in _FROM_ELSEWHERE for marker in markers)
+        return any(type(marker).__name__ in _INJECTION_MARKERS for marker in markers)
 
 
-def _default(parameter: inspect.Parameter) -> str | None:
+def _format_default(parameter: inspect.Parameter) -> str | None:
     default = parameter.default
     if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
         return ""
     if default is parameter.empty:
         return None
     if type(default).__module__.startswith("fastapi."):  # Query(5), Body(...)
-        return _text(parameter.name, default.default) or None
-    return _text(parameter.name, default)
+        return _format_argument(parameter.name, default.default) or None
+    return _format_argument(parameter.name, default)
 
 
-def _letters(text: str) -> str:
+def _normalize_key(text: str) -> str:
     """Strip case and punctuation, to recognize an argument that the key was derived from."""
-    return _OTHERS.sub("", text[:KEY_LENGTH_MOST]).casefold()
+    return _NON_ALPHANUMERIC.sub("", text[:MAX_KEY_LENGTH]).casefold()
 
 
-def _text(name: str, value: object) -> str:
+def _format_argument(name: str, value: object) -> str:
     """Return a short canonical text for an argument, or empty if it cannot be compared."""
     try:
-        plain = _plain.of(value)
+        plain = _canonicalizer.canonicalize(value)
         if plain is None and value is not None:
             return ""
         if _is_secret(name):
-            plain = _hidden(plain)
+            plain = _mask(plain)
         text = _encode(plain).decode()
     except Exception:  # conversion runs user code, which may raise anything
         return ""
-    return _cut(text, ARGUMENT_LENGTH_MOST)
+    return _truncate(text, MAX_ARGUMENT_LENGTH)
 
 
 def _explicit_nulls(value: Any, path: str = "") -> Iterator[list[str]]:
     """Yield, for every pydantic model in an argument, the paths of the fields set to None."""
     cls: Any = type(value)
-    if cls in _LEAVES or _is_mapped_by_sqlalchemy(cls):
+    if cls in _SCALAR_TYPES or _is_mapped_by_sqlalchemy(cls):
         return
     parts: Iterable[tuple[Any, Any]] = ()
-    if (record := record_of(cls)) is not None:
+    if (record := get_record_layout(cls)) is not None:
         parts = zip(record.names, record.values(value), strict=False)
         if (given := getattr(value, "model_fields_set", None)) is not None:
-            parts = [(name, part) for name, part in parts if name in given - _OF_DELIVERY]
+            parts = [(name, part) for name, part in parts if name in given - _DELIVERY_FIELDS]
             yield [f"{path}.{name}" for name, part in parts if part is None]
     elif isinstance(value, dict):
         parts = value.items()
@@ -285,7 +305,7 @@ def _is_secret(name: str) -> bool:
     return _SECRET.search(name) is not None
 
 
-def _read(text: str) -> Any:
+def _parse_argument(text: str) -> Any:
     """Decode an argument's JSON text, or return the text itself if it was truncated."""
     try:
         return msgspec.json.decode(text)
@@ -293,20 +313,22 @@ def _read(text: str) -> Any:
         return text
 
 
-def _differ_in_time(previous: Any, current: Any, times: tuple[float, float]) -> bool:
+def _equal_except_send_time(previous: Any, current: Any, times: tuple[float, float]) -> bool:
     """Return True if two arguments are equal apart from the send times of their calls."""
     if isinstance(previous, dict) and isinstance(current, dict):
         return previous.keys() == current.keys() and all(
-            _differ_in_time(previous[name], current[name], times) for name in current
+            _equal_except_send_time(previous[name], current[name], times) for name in current
         )
     if isinstance(previous, list) and isinstance(current, list):
         return len(previous) == len(current) and all(
-            _differ_in_time(*pair, times) for pair in zip(previous, current, strict=True)
+            _equal_except_send_time(*pair, times) for pair in zip(previous, current, strict=True)
         )
-    return previous == current or (_is_time(previous, times[0]) and _is_time(current, times[1]))
+    return previous == current or (
+        _is_send_time(previous, times[0]) and _is_send_time(current, times[1])
+    )
 
 
-def _is_time(value: Any, call_time: float) -> bool:
+def _is_send_time(value: Any, call_time: float) -> bool:
     """Return True if `value`, in Unix seconds or as ISO text, is just before `call_time`.
 
     Text without a time zone may be local time or UTC.
@@ -319,16 +341,16 @@ def _is_time(value: Any, call_time: float) -> bool:
             times = [float(value)]
     except (TypeError, ValueError, OverflowError):
         return False
-    return any(-1 <= call_time - timestamp <= _SENDING_SECONDS for timestamp in times)
+    return any(-1 <= call_time - timestamp <= _SEND_TIME_TOLERANCE_SECONDS for timestamp in times)
 
 
-def _cut(text: str, max_length: int) -> str:
+def _truncate(text: str, max_length: int) -> str:
     if len(text) <= max_length:
         return text
     return f"{text[: max_length // 2]}…{blake2b(text.encode(), digest_size=6).hexdigest()}"
 
 
-def _hidden(plain: object) -> str:
+def _mask(plain: object) -> str:
     """Return a digest that distinguishes most secrets, but is too short to reveal them."""
     return f"…{blake2b(_encode(plain), digest_size=2).hexdigest()}"
 
@@ -340,48 +362,48 @@ def _is_mapped_by_sqlalchemy(cls: type) -> bool:
     return find is not None and any(find(base, raiseerr=False) is not None for base in bases)
 
 
-class _Plain(Essence):
+class _ArgumentCanonicalizer(Canonicalizer):
     """Canonicalizes call arguments. Values that cannot be compared become None."""
 
-    plain = frozenset({bool, type(None)})
+    plain_types = frozenset({bool, type(None)})
 
-    def of(self, value: Any) -> Any:
-        if type(value) in _LEAVES:
-            return self.other(value)
+    def canonicalize(self, value: Any) -> Any:
+        if type(value) in _SCALAR_TYPES:
+            return self.convert_scalar(value)
         if _is_mapped_by_sqlalchemy(type(value)):
             return None  # reading its attributes may query the database
         if type(value).__name__ == "ConsumerRecord":  # a resent Kafka message has a new offset
-            return [self.of(value.key), self.of(value.value)]
-        return super().of(value)
+            return [self.canonicalize(value.key), self.canonicalize(value.value)]
+        return super().canonicalize(value)
 
-    def fields(self, layout: Record, value: object) -> dict[str, Any]:
+    def extract_fields(self, layout: RecordLayout, value: object) -> dict[str, Any]:
         entries = dict(zip(layout.names, layout.values(value), strict=False))
         given = getattr(value, "model_fields_set", entries)  # pydantic tracks which fields were set
-        for name, default in layout.fixed:
+        for name, default in layout.constant_defaults:
             if entries[name] == default:
                 del entries[name]
-        for name, factory in layout.made:
-            if name in given and self.of(entries[name]) is not None:
+        for name, factory in layout.default_factories:
+            if name in given and self.canonicalize(entries[name]) is not None:
                 is_known = given is not entries
-                if entries[name] != factory() and (is_known or not _is_drawn(factory)):
+                if entries[name] != factory() and (is_known or not _generates_values(factory)):
                     continue
             del entries[name]
         extra = getattr(value, "model_extra", None) if given is not entries else None
         return {name: item for name, item in entries.items() if name in given} | (extra or {})
 
-    def named(self, entries: dict[str, Any]) -> dict[str, Any]:
+    def filter_named(self, entries: dict[str, Any]) -> dict[str, Any]:
         return {
-            name: _hidden(item) if _is_secret(name) else item
+            name: _mask(item) if _is_secret(name) else item
             for name, item in entries.items()
-            if item is not None and name not in _OF_DELIVERY
+            if item is not None and name not in _DELIVERY_FIELDS
         }
 
-    def in_order(self, parts: Iterable[Any]) -> list[Any]:
+    def sort_items(self, parts: Iterable[Any]) -> list[Any]:
         return sorted(parts, key=_encode)
 
-    def other(self, value: object) -> object:
+    def convert_scalar(self, value: object) -> object:
         if type(value) is not str and isinstance(value, Enum):
-            plain = self.of(value.value)
+            plain = self.canonicalize(value.value)
             return value.name if plain is None else plain
         if isinstance(value, str):
             text = str(value)
@@ -389,40 +411,48 @@ class _Plain(Essence):
                 text = _PASSWORD_IN_URL.sub(r"\1…@", text)
             if not text.isascii():  # it may contain a lone surrogate
                 text = text.encode(errors="backslashreplace").decode()
-            return _cut(text, TEXT_LENGTH_MOST)
+            return _truncate(text, MAX_TEXT_LENGTH)
         if isinstance(value, int | float | Decimal):
-            return _number(value)
+            return _normalize_number(value)
         if isinstance(value, bytes | bytearray | memoryview):
-            return self.of(bytes(value).hex())
+            return self.canonicalize(bytes(value).hex())
         if isinstance(value, datetime) and value.utcoffset() is not None:
             return str(value.astimezone(UTC))
-        if isinstance(value, _AS_TEXT):
+        if isinstance(value, _STRINGIFIED_TYPES):
             return str(value)
         attributes = getattr(type(value), "__attrs_attrs__", None)
         if attributes is None:
-            return self.by_equality(value)
-        return self.named(
-            {attribute.name: self.of(getattr(value, attribute.name)) for attribute in attributes}
+            return self.convert_value_object(value)
+        return self.filter_named(
+            {
+                attribute.name: self.canonicalize(getattr(value, attribute.name))
+                for attribute in attributes
+            }
         )
 
-    def by_equality(self, value: Any) -> object:
+    def convert_value_object(self, value: Any) -> object:
         """Convert an object that has value equality. Return None for others, such as clients."""
         cls: Any = type(value)
-        if cls.__eq__ is object.__eq__ or any(hasattr(cls, item) for item in _OF_ROWS):
+        if cls.__eq__ is object.__eq__ or any(hasattr(cls, item) for item in _ORM_ROW_ATTRIBUTES):
             return None
         if hasattr(cls, "DESCRIPTOR"):  # a Protocol Buffers message
-            return _cut(str(value), 0)
+            return _truncate(str(value), 0)
         if not isinstance(value, Hashable):
             attributes = getattr(value, "__dict__", {}).items()
-            return self.of({name: item for name, item in attributes if name[0] != "_"}) or None
+            return (
+                self.canonicalize({name: item for name, item in attributes if name[0] != "_"})
+                or None
+            )
         text = str(value)
-        return None if "<" in text else self.of(text)  # "<...>" usually holds a memory address
+        return (
+            None if "<" in text else self.canonicalize(text)
+        )  # "<...>" usually holds a memory address
 
 
-_plain = _Plain()
+_canonicalizer = _ArgumentCanonicalizer()
 
 
-def _number(value: float | Decimal) -> object:
+def _normalize_number(value: float | Decimal) -> object:
     """Return the same value for equal numbers, such as 5, 5.0 and Decimal("5.00")."""
     if type(value) is int:
         return value
@@ -437,7 +467,7 @@ def _number(value: float | Decimal) -> object:
 
 
 @functools.cache
-def _is_drawn(factory: Callable[[], Any]) -> bool:
+def _generates_values(factory: Callable[[], Any]) -> bool:
     """Return True if a default factory yields changing values, such as times or random ids."""
     first = factory()
-    return isinstance(first, _DRAWN) or first != factory()
+    return isinstance(first, _GENERATED_TYPES) or first != factory()

@@ -15,12 +15,12 @@ from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.asked import mark_of
-from syncpoint.coordinator.values.codec import Codec
+from syncpoint.coordinator.transaction.asked import function_marker
+from syncpoint.coordinator.values.codec import ValueCodec
 from syncpoint.coordinator.values.errors import CodecError
 
-RESULT_BYTES_MAX = 64 * 1024
-_DECORATORS = (
+MAX_RESULT_BYTES = 64 * 1024
+_DECORATOR_MODULES = (
     "syncpoint.coordinator.transaction.results",
     "syncpoint.coordinator.transaction.decorator",
     "syncpoint.coordinator.coordinator",
@@ -28,14 +28,14 @@ _DECORATORS = (
 )
 
 
-class Results:
+class ResultCodec:
     """Encodes and decodes the results of one function. `name` identifies it in messages."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
         self._name = name
-        self._mark = mark_of(name)
-        self._local_names = names_where_it_is_defined(_DECORATORS)
+        self._marker = function_marker(name)
+        self._local_names = get_definition_locals(_DECORATOR_MODULES)
 
     def encode(self, result: object) -> bytes:
         """Encode a result. Raises `TransactionError` if it cannot be recorded."""
@@ -46,16 +46,16 @@ class Results:
                 f"the result of {self._name} cannot be recorded ({error}): annotate what it "
                 "returns with all its parts, or leave record_result out"
             ) from error
-        if len(data) > RESULT_BYTES_MAX:
+        if len(data) > MAX_RESULT_BYTES:
             raise TransactionError(
-                f"the result of {self._name} has {len(data)} bytes: at most {RESULT_BYTES_MAX} can "
+                f"the result of {self._name} has {len(data)} bytes: at most {MAX_RESULT_BYTES} can "
                 "be recorded; return an id and read the rest by it"
             )
-        return data + self._mark
+        return data + self._marker
 
-    def may_be_in(self, data: bytes) -> bool:
+    def matches_function(self, data: bytes) -> bool:
         """Return False if a different function recorded `data`."""
-        return data.endswith(self._mark)
+        return data.endswith(self._marker)
 
     def decode(self, data: bytes) -> Any:
         """Decode a result. Raises `TransactionError` if it does not match the annotation."""
@@ -67,7 +67,7 @@ class Results:
             ) from error
 
     @functools.cached_property
-    def _codec(self) -> Codec:
+    def _codec(self) -> ValueCodec:
         """The codec for the return annotation. Parameter annotations may not be resolvable."""
         function: Any = inspect.unwrap(self._function)
         while isinstance(function, functools.partial):
@@ -78,7 +78,7 @@ class Results:
         returns = SimpleNamespace(__annotations__={"return": annotation})
         namespace = getattr(function, "__globals__", {})
         try:
-            codec = Codec(get_type_hints(returns, namespace, self._local_names)["return"])
+            codec = ValueCodec(get_type_hints(returns, namespace, self._local_names)["return"])
         except NameError as error:
             raise ConfigurationError(
                 f"the result of {self._name} cannot be recorded, since its annotation cannot be "
@@ -94,7 +94,7 @@ class Results:
         return codec
 
 
-def names_where_it_is_defined(decorators: str | tuple[str, ...]) -> dict[str, Any]:
+def get_definition_locals(decorators: str | tuple[str, ...]) -> dict[str, Any]:
     """Return the local names where a decorator is applied, to resolve local types in annotations.
 
     `decorators` holds the prefixes of the modules that implement the decorator. Their frames are

@@ -17,24 +17,29 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import Engine
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
-from syncpoint.coordinator.locks.lock import held_here
+from syncpoint.coordinator.locks.lock import current_locks
 from syncpoint.coordinator.model import Claim, Phase, TransactionId
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 from syncpoint.coordinator.runtime.logs import log_transaction
-from syncpoint.coordinator.runtime.threads import STILL_SECONDS, LoopStandsStill
+from syncpoint.coordinator.runtime.threads import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked
 from syncpoint.coordinator.transaction import keys
-from syncpoint.coordinator.transaction.asked import Asked, behind
+from syncpoint.coordinator.transaction.asked import CallFingerprint, encode_fingerprint
 from syncpoint.coordinator.transaction.context import (
-    enter,
-    leave,
-    refuse_block,
-    refuse_on_a_running_loop,
-    running,
-    waiting,
+    active_transaction,
+    enclosing_transaction,
+    ensure_no_running_loop,
+    reset_current,
+    set_current,
+    wrong_context_manager,
 )
-from syncpoint.coordinator.transaction.propagation import Place, Propagation, joined, place_of
+from syncpoint.coordinator.transaction.propagation import (
+    Propagation,
+    PropagationAction,
+    get_joinable_transaction,
+    resolve_propagation,
+)
 from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalTransaction
 
 _T = TypeVar("_T")
@@ -42,7 +47,7 @@ _T = TypeVar("_T")
 logger = logging.getLogger("syncpoint.transactional")
 
 
-class Options(msgspec.Struct, frozen=True, kw_only=True):
+class TransactionOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options for one transaction.
 
     Attributes:
@@ -56,17 +61,19 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     timeout: float
     propagation: Propagation = Propagation.REQUIRED
     key: str | None = None
-    asked: Asked | None = None
+    fingerprint: CallFingerprint | None = None
     claims: tuple[Claim, ...] = ()
     transaction: TransactionId | None = None
-    what: str = "the block"
+    description: str = "the block"
     """The name of the block or function in messages."""
 
 
-class Scope:
+class TransactionScope:
     """The context manager of `coordinator.transaction()`: starts a transaction or joins one."""
 
-    def __init__(self, engine: Callable[[], Engine], options: Options) -> None:
+    def __init__(
+        self, engine: Callable[[], TransactionEngine], options: TransactionOptions
+    ) -> None:
         self._engine = engine
         self._options = options
         self._transaction: GlobalTransaction | None = None
@@ -74,27 +81,29 @@ class Scope:
         self._timer: asyncio.Timeout | None = None
 
     async def __aenter__(self) -> GlobalTransaction:
-        _refuse_a_second(self._transaction)
+        _ensure_not_entered(self._transaction)
         options = self._options
-        action = place_of(options.propagation, options.what)
-        outer = running()
+        action = resolve_propagation(options.propagation, options.description)
+        outer = active_transaction()
         if outer is not None:
-            outer.refuse_unless_of(options.what, blocking=False)
+            outer.refuse_unless_of(options.description, blocking=False)
         engine = self._engine()
-        if action is Place.JOINS:
-            keys.refuse_to_join(options.key)
-            self._transaction = joined(engine)
+        if action is PropagationAction.JOIN:
+            keys.ensure_no_key_when_joining(options.key)
+            self._transaction = get_joinable_transaction(engine)
             return self._transaction
-        transaction = await begin(engine, options, outer=waiting(), blocking=False)
+        transaction = await begin_transaction(
+            engine, options, outer=enclosing_transaction(), blocking=False
+        )
         self._transaction = transaction
-        self._token = enter(transaction)
+        self._token = set_current(transaction)
         self._timer = timer = asyncio.Timeout(None)
         await timer.__aenter__()
-        timers = alarm_of(transaction.loop)
-        timers.set(timer, transaction.deadline, partial(self._look_then_cut, transaction))
+        timers = get_deadline_timer(transaction.loop)
+        timers.set(timer, transaction.deadline, partial(self._diagnose_then_cancel, transaction))
         return transaction
 
-    def _look_then_cut(self, transaction: GlobalTransaction) -> None:
+    def _diagnose_then_cancel(self, transaction: GlobalTransaction) -> None:
         """Handle the deadline: record what the body is waiting for, then cancel it."""
 
         def cancel(_: object) -> None:
@@ -109,10 +118,10 @@ class Scope:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        transaction, self._transaction = _entered(self._transaction), None
+        transaction, self._transaction = _ensure_entered(self._transaction), None
         token, self._token = self._token, None
         if token is None or self._timer is None:
-            _leave_joined(transaction, error)
+            _exit_joined(transaction, error)
             return
         hook_error: BaseException | None = None
         if transaction.hooks.before_commit and error is None and not transaction.is_doomed:
@@ -120,10 +129,10 @@ class Scope:
                 await transaction.hooks.run_before_commit()
             except BaseException as raised:
                 error = hook_error = raised
-        leave(token)
-        _say_if_closed(transaction, error)
+        reset_current(token)
+        _log_if_generator_closed(transaction, error)
         timer, self._timer = self._timer, None
-        alarm_of(transaction.loop).clear(timer)
+        get_deadline_timer(transaction.loop).clear(timer)
         try:
             await timer.__aexit__(type(error) if error else None, error, None)
         except TimeoutError:
@@ -137,7 +146,7 @@ class Scope:
             raise hook_error
 
     if not TYPE_CHECKING:
-        __enter__ = __exit__ = refuse_block(
+        __enter__ = __exit__ = wrong_context_manager(
             "write `async with coordinator.transaction():`, or `with "
             "coordinator.blocking.transaction():` in a synchronous function"
         )
@@ -146,46 +155,48 @@ class Scope:
 class LoopHost(Protocol):
     """A synchronous scope's access to the coordinator's event loop and engine."""
 
-    def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = STILL_SECONDS) -> _T:
+    def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = BLOCKED_LOOP_TIMEOUT) -> _T:
         """Run a coroutine on the coordinator's loop and wait, opening the coordinator if needed.
 
         Raises `TransactionError` if that loop is unresponsive for `seconds`.
         """
 
-    def engine(self) -> Engine:
+    def engine(self) -> TransactionEngine:
         """Return the engine. Called on the coordinator's loop."""
 
 
-class BlockingScope:
+class BlockingTransactionScope:
     """The context manager of `coordinator.blocking.transaction()`, for threads without a loop."""
 
-    def __init__(self, host: LoopHost, options: Options) -> None:
-        self._home = host
+    def __init__(self, host: LoopHost, options: TransactionOptions) -> None:
+        self._host = host
         self._options = options
         self._transaction: GlobalTransaction | None = None
         self._token: Token[GlobalTransaction | None] | None = None
 
     def __enter__(self) -> GlobalTransaction:
-        _refuse_a_second(self._transaction)
+        _ensure_not_entered(self._transaction)
         options = self._options
-        refuse_on_a_running_loop(options.what)
-        action = place_of(options.propagation, options.what)
-        outer = running()
+        ensure_no_running_loop(options.description)
+        action = resolve_propagation(options.propagation, options.description)
+        outer = active_transaction()
         if outer is not None:
-            outer.refuse_unless_of(options.what, blocking=True)
-        if action is Place.JOINS:
-            keys.refuse_to_join(options.key)
-            self._transaction = joined(self._home.engine())
+            outer.refuse_unless_of(options.description, blocking=True)
+        if action is PropagationAction.JOIN:
+            keys.ensure_no_key_when_joining(options.key)
+            self._transaction = get_joinable_transaction(self._host.engine())
             return self._transaction
         stall_timeout = options.timeout + GRACE_SECONDS
-        transaction = self._transaction = self._home.run(self._begin(waiting()), stall_timeout)
-        transaction._thread = threading.get_ident()
-        self._token = enter(transaction)
+        transaction = self._transaction = self._host.run(
+            self._begin(enclosing_transaction()), stall_timeout
+        )
+        transaction._thread_id = threading.get_ident()
+        self._token = set_current(transaction)
         return transaction
 
     async def _begin(self, outer: GlobalTransaction | None) -> GlobalTransaction:
-        engine = self._home.engine()
-        transaction = await begin(engine, self._options, outer=outer, blocking=True)
+        engine = self._host.engine()
+        transaction = await begin_transaction(engine, self._options, outer=outer, blocking=True)
         transaction.expire_at_the_deadline()
         return transaction
 
@@ -195,10 +206,10 @@ class BlockingScope:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        transaction, self._transaction = _entered(self._transaction), None
+        transaction, self._transaction = _ensure_entered(self._transaction), None
         token, self._token = self._token, None
         if token is None:
-            _leave_joined(transaction, error)
+            _exit_joined(transaction, error)
             return
         hook_error: BaseException | None = None
         if error is None and not transaction.is_doomed:
@@ -206,13 +217,13 @@ class BlockingScope:
                 transaction.hooks.run_before_commit_blocking()
             except BaseException as raised:
                 error = hook_error = raised
-        leave(token)
-        _say_if_closed(transaction, error)
+        reset_current(token)
+        _log_if_generator_closed(transaction, error)
         try:
             transaction.run(_conclude(transaction, error))
-        except LoopStandsStill as stalled:
+        except EventLoopBlocked as stalled:
             if error is None:  # otherwise no commit was proposed
-                raise _out_of_sight(transaction, stalled) from None
+                raise _outcome_unknown_error(transaction, stalled) from None
         except KeyboardInterrupt as interrupted:
             transaction.loop.call_soon_threadsafe(transaction.let_id_out)
             transaction.note_outcome(interrupted)
@@ -223,13 +234,15 @@ class BlockingScope:
             raise hook_error
 
     if not TYPE_CHECKING:
-        __aenter__ = __aexit__ = refuse_block(
+        __aenter__ = __aexit__ = wrong_context_manager(
             "write `with coordinator.blocking.transaction():`, or `async with coordinator."
             "transaction():` on an event loop"
         )
 
 
-def _out_of_sight(transaction: GlobalTransaction, stalled: LoopStandsStill) -> OutcomeUnknown:
+def _outcome_unknown_error(
+    transaction: GlobalTransaction, stalled: EventLoopBlocked
+) -> OutcomeUnknown:
     """Publish the id, and return the error for a thread that can no longer await the outcome."""
     transaction.loop.call_soon_threadsafe(transaction.let_id_out)
     core = transaction._driver.core
@@ -237,8 +250,12 @@ def _out_of_sight(transaction: GlobalTransaction, stalled: LoopStandsStill) -> O
     return OutcomeUnknown(str(stalled), transaction_id=core.id, recorded=recorded)
 
 
-async def begin(
-    engine: Engine, options: Options, *, outer: GlobalTransaction | None, blocking: bool
+async def begin_transaction(
+    engine: TransactionEngine,
+    options: TransactionOptions,
+    *,
+    outer: GlobalTransaction | None,
+    blocking: bool,
 ) -> GlobalTransaction:
     """Start a transaction on the engine's loop, first waiting for its idempotency key, if any.
 
@@ -247,15 +264,15 @@ async def begin(
         LockLost: A lock held around the transaction is known to be lost.
     """
     if outer is None:
-        engine.duty.refuse_new_work(options.what)
-    locks = [lock for lock in held_here() if lock.is_for(engine) and lock.held]
+        engine.drain_state.ensure_not_drained(options.description)
+    locks = [lock for lock in current_locks() if lock.is_for(engine) and lock.held]
     if options.key is None:
         driver = engine.begin(options.timeout, options.claims, options.transaction)
     else:
-        driver = await keys.begin_under(engine, options.key, options.timeout)
+        driver = await keys.begin_with_key(engine, options.key, options.timeout)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
-    if options.asked is not None:
-        transaction.asked = behind(options.asked)
+    if options.fingerprint is not None:
+        transaction.asked = encode_fingerprint(options.fingerprint)
     for lock in locks:
         transaction.name_lock(lock)
     return transaction
@@ -265,10 +282,10 @@ async def _conclude(transaction: GlobalTransaction, error: BaseException | None)
     """Finish the transaction. Possible work outside it takes precedence over other errors."""
     hooks = transaction.hooks
     is_reportable = isinstance(error, Exception | None) or transaction.expired
-    if not (is_reportable and (hooks.doubts or hooks.unknown)):
+    if not (is_reportable and (hooks.outside_work_checks or hooks.unknown_outcomes)):
         await transaction.conclude(error)
         return
-    unknown = await hooks.outside()
+    unknown = await hooks.check_outside_work()
     try:
         await transaction.conclude(error)
     except TransactionAborted:
@@ -281,28 +298,28 @@ async def _conclude(transaction: GlobalTransaction, error: BaseException | None)
         raise unknown from (None if is_chained else error)
 
 
-def _entered(transaction: GlobalTransaction | None) -> GlobalTransaction:
+def _ensure_entered(transaction: GlobalTransaction | None) -> GlobalTransaction:
     if transaction is None:
         raise TransactionError("the transaction was never entered")
     return transaction
 
 
-def _refuse_a_second(transaction: GlobalTransaction | None) -> None:
+def _ensure_not_entered(transaction: GlobalTransaction | None) -> None:
     if transaction is not None:
         raise TransactionError(
             f"{transaction!r} runs in this block already: call transaction() for each block"
         )
 
 
-def _leave_joined(transaction: GlobalTransaction, error: BaseException | None) -> None:
+def _exit_joined(transaction: GlobalTransaction, error: BaseException | None) -> None:
     """Finish a block that joined a transaction. The outer scope commits or aborts it."""
     if error is None:
         transaction.was_joined = True
     else:
-        transaction.doom(_doomed_by(error, transaction))
+        transaction.doom(_abort_cause_for(error, transaction))
 
 
-def _say_if_closed(transaction: GlobalTransaction, error: BaseException | None) -> None:
+def _log_if_generator_closed(transaction: GlobalTransaction, error: BaseException | None) -> None:
     """Log an error if closing a generator rolls back work that its consumer did in the transaction.
 
     Yielding inside a transaction cannot be rejected outright, because the generator may be a
@@ -316,7 +333,7 @@ def _say_if_closed(transaction: GlobalTransaction, error: BaseException | None) 
         log_transaction(logger, logging.ERROR, transaction.id_in_logs, "generator-closed", message)
 
 
-def _doomed_by(error: BaseException, transaction: GlobalTransaction) -> TransactionAborted:
+def _abort_cause_for(error: BaseException, transaction: GlobalTransaction) -> TransactionAborted:
     """Return the abort cause for a transaction in which a joined block raised `error`."""
     if isinstance(error, TransactionAborted):
         return error
@@ -326,3 +343,7 @@ def _doomed_by(error: BaseException, transaction: GlobalTransaction) -> Transact
     )
     cause.__cause__ = error
     return cause
+
+
+# Aliases for the names of earlier releases.
+Scope = TransactionScope

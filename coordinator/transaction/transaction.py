@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Sequence
 from logging import DEBUG, INFO
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from syncpoint.coordinator.engine.gate import Admission
+from syncpoint.coordinator.engine.gate import ConcurrencySlot
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     HeuristicOutcome,
@@ -23,7 +23,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.events import AbortRequested, CommitRequested, Enlisted, Published
-from syncpoint.coordinator.locks.lock import Held
+from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import (
     Branch,
@@ -39,16 +39,20 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from syncpoint.coordinator.runtime import asyncio_compat, fork
-from syncpoint.coordinator.runtime.alarm import alarm_of
-from syncpoint.coordinator.runtime.logs import kind_of
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
+from syncpoint.coordinator.runtime.logs import describe_error_type
 from syncpoint.coordinator.runtime.mutex import Mutex
-from syncpoint.coordinator.runtime.threads import run_on
+from syncpoint.coordinator.runtime.threads import run_on_loop
 from syncpoint.coordinator.transaction import lateness
-from syncpoint.coordinator.transaction.hooks import AfterEnd, BeforeCommit, Hooks
+from syncpoint.coordinator.transaction.hooks import (
+    AfterCompletionCallback,
+    BeforeCommitCallback,
+    TransactionHooks,
+)
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.engine.driver import Driver
-    from syncpoint.coordinator.engine.engine import Engine
+    from syncpoint.coordinator.engine.driver import TransactionDriver
+    from syncpoint.coordinator.engine.engine import TransactionEngine
     from syncpoint.coordinator.participant import Participant
 
 _T = TypeVar("_T")
@@ -62,8 +66,8 @@ class GlobalTransaction:
 
     def __init__(
         self,
-        engine: Engine,
-        driver: Driver,
+        engine: TransactionEngine,
+        driver: TransactionDriver,
         timeout: float,
         *,
         blocking: bool = False,
@@ -74,8 +78,8 @@ class GlobalTransaction:
         self.outer = outer
         """The suspended transaction inside which this one was started, if any."""
         self.loop = asyncio.get_running_loop()
-        self._process = fork.number
-        self.token: Admission | None = None
+        self._fork_generation = fork.number
+        self.token: ConcurrencySlot | None = None
         """The transaction's concurrency slot, once admitted; see `coordinator.engine.limiter`."""
         self.expired = False
         """True if the deadline passed before the body returned."""
@@ -90,19 +94,19 @@ class GlobalTransaction:
         """
         self.was_joined = False
         """True if a function that joined has returned, and so assumes that its work will commit."""
-        self._doom: TransactionAborted | None = None
-        self._admission = Mutex()
-        self._admitted = False
+        self._abort_cause: TransactionAborted | None = None
+        self._admission_mutex = Mutex()
+        self._owns_slot = False
         self._attachment = self.asked = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
-        self._locks: dict[Held, set[str]] = {}
+        self._locks: dict[LockHandle, set[str]] = {}
         """The locks that the commit depends on, each with the participants that check its token."""
-        self._thread = 0
+        self._thread_id = 0
         """The thread that runs the body of a synchronous transaction."""
-        self._looking: asyncio.Task[None] | None = None
+        self._diagnosis_task: asyncio.Task[None] | None = None
         self.waits: Sequence[str] = ()
         """What the transaction was waiting for when its deadline passed."""
-        self.hooks = Hooks()
+        self.hooks = TransactionHooks()
 
     @property
     def id(self) -> TransactionId:
@@ -159,14 +163,14 @@ class GlobalTransaction:
     @property
     def is_doomed(self) -> bool:
         """True if the transaction is rollback-only: it will abort whatever the body does."""
-        return self._doom is not None or self.expired
+        return self._abort_cause is not None or self.expired
 
     @property
     def has_ended(self) -> bool:
         """True once every branch has finished."""
         return self._driver.core.phase is Phase.ENDED
 
-    def belongs_to(self, engine: Engine) -> bool:
+    def belongs_to(self, engine: TransactionEngine) -> bool:
         """Return True if `engine` runs this transaction."""
         return self._engine is engine
 
@@ -195,7 +199,7 @@ class GlobalTransaction:
                 "synchronous function: use the methods of `blocking`"
             )
 
-    def before_commit(self, call: BeforeCommit) -> None:
+    def before_commit(self, call: BeforeCommitCallback) -> None:
         """Register a callback to run after the body has returned and before the commit starts.
 
         Use it to send pending work, such as the flush of a session. Callbacks run in order of
@@ -207,7 +211,7 @@ class GlobalTransaction:
         """
         self.hooks.before_commit.append(call)
 
-    def after_end(self, call: AfterEnd) -> None:
+    def after_end(self, call: AfterCompletionCallback) -> None:
         """Register a callback to run when the transaction ends, before the caller resumes.
 
         Args:
@@ -245,7 +249,7 @@ class GlobalTransaction:
             raise TransactionError(f"transaction {self.id_in_logs} is over: it can start no saga")
         return self._sagas.setdefault(start.saga, start)
 
-    def name_lock(self, lock: Held, compared_by: str = "") -> None:
+    def name_lock(self, lock: LockHandle, compared_by: str = "") -> None:
         """Make the commit depend on holding a lock.
 
         Args:
@@ -288,7 +292,7 @@ class GlobalTransaction:
             await self._engine.log.propose(Proposal(xid.transaction, Decision(Verdict.ABORT)))
 
     @property
-    def guarding(self) -> Sequence[Held]:
+    def guarding(self) -> Sequence[LockHandle]:
         """The locks whose fencing tokens every capable participant must check."""
         return [lock for lock in self._locks if lock.guards_all]
 
@@ -337,13 +341,13 @@ class GlobalTransaction:
         Raises:
             TransactionError: This is a forked child, in which that loop does not run.
         """
-        if self._process != fork.number:
+        if self._fork_generation != fork.number:
             coroutine.close()
             raise TransactionError(
                 "the transaction was begun before a fork: only the parent process can continue it"
             )
         remaining = max(self.deadline - self.loop.time(), 0.0)
-        return run_on(self.loop, coroutine, remaining + GRACE_SECONDS)
+        return run_on_loop(self.loop, coroutine, remaining + GRACE_SECONDS)
 
     async def admit(self) -> None:
         """Acquire a concurrency slot, unless the transaction already has one.
@@ -359,27 +363,27 @@ class GlobalTransaction:
             self.token = self.outer.token
         if self.token is not None:
             return
-        if not self._admission.take():  # concurrent tasks must share one slot
-            await self._admission.turn()
+        if not self._admission_mutex.try_acquire():  # concurrent tasks must share one slot
+            await self._admission_mutex.wait_acquire()
         try:
             if self.token is None:
                 self.token = await self._wait_for_admission()
-                self._admitted = True
+                self._owns_slot = True
         finally:
-            self._admission.give()
+            self._admission_mutex.release()
 
-    async def _wait_for_admission(self) -> Admission:
+    async def _wait_for_admission(self) -> ConcurrencySlot:
         transaction_id = self._driver.core.id
         try:
-            slot = await self._engine.gate.enter(transaction_id, self.waits_end)
+            slot = await self._engine.limiter.acquire(transaction_id, self.waits_end)
         except TimeoutError as error:
             reason = str(error)
-            self._driver.story.say(DEBUG, "not-admitted", "%s", reason, reason=reason)
+            self._driver.event_logger.log(DEBUG, "not-admitted", "%s", reason, reason=reason)
             raise TransactionAborted(
                 reason, transaction_id=transaction_id, retryable=True
             ) from error
         if self.is_over:
-            slot.leave()
+            slot.release()
             raise TransactionError(f"transaction {transaction_id} is over: nothing can enlist")
         return slot
 
@@ -405,15 +409,15 @@ class GlobalTransaction:
         self._check_enlistment(participant, last_resource)
         branch = next(self._engine.branch_ids)
         xid = Xid(self.log_id, self._engine.member, self._driver.core.id, branch)
-        carries = participant.name in self._driver.carriers
+        carries = participant.name in self._driver.logging_resources
         self._driver.post(
             Enlisted(Branch(xid, participant.name), None, one_phase, last_resource, carries)
         )
         return xid
 
     def _check_enlistment(self, participant: Participant, last_resource: bool) -> None:
-        if self._doom is not None:
-            raise self._doom
+        if self._abort_cause is not None:
+            raise self._abort_cause
         if self.is_over:
             raise TransactionError(
                 f"transaction {self._driver.core.id} is {self._driver.core.phase}: "
@@ -450,22 +454,22 @@ class GlobalTransaction:
         Args:
             cause: The error to raise at the end of the body. The first cause wins.
         """
-        self._doom = self._doom or cause
+        self._abort_cause = self._abort_cause or cause
 
     # Completion, called by the scope that started the transaction.
 
     def expire_at_the_deadline(self) -> None:
         """Schedule an abort at the deadline, for a body in a thread, which cannot be cancelled."""
-        alarm_of(self.loop).set(self, self.deadline, self._expire)
+        get_deadline_timer(self.loop).set(self, self.deadline, self._expire)
 
     def _expire(self) -> None:
         if self._driver.core.phase is Phase.ACTIVE:
-            self.look_for_waits().add_done_callback(self._abort_late)
+            self.look_for_waits().add_done_callback(self._abort_after_deadline)
 
-    def _abort_late(self, _: object) -> None:
+    def _abort_after_deadline(self, _: object) -> None:
         if self._driver.core.phase is Phase.ACTIVE:
             self.expired = True
-            self._abort(INFO, self._deadline_passed, retryable=True)
+            self._abort(INFO, self._deadline_message, retryable=True)
 
     def look_for_waits(self) -> asyncio.Task[None]:
         """Start diagnosing what the timed-out transaction is waiting for.
@@ -473,15 +477,15 @@ class GlobalTransaction:
         Returns:
             A short-lived task that stores its result in `waits`.
         """
-        if self._looking is None:
-            self.waits = lateness.standstill(self.deadline)
-            thread_location = lateness.at_work(self._thread) if self._thread else ()
-            self._looking = self.loop.create_task(self._look_for_waits(thread_location))
-        return self._looking
+        if self._diagnosis_task is None:
+            self.waits = lateness.describe_blocked_loop(self.deadline)
+            thread_location = lateness.describe_thread(self._thread_id) if self._thread_id else ()
+            self._diagnosis_task = self.loop.create_task(self._diagnose_timeout(thread_location))
+        return self._diagnosis_task
 
-    async def _look_for_waits(self, thread_location: Sequence[str]) -> None:
+    async def _diagnose_timeout(self, thread_location: Sequence[str]) -> None:
         participants = self._engine.participants.values()
-        waits = await lateness.waits_of(participants, self._driver.core.id)
+        waits = await lateness.collect_waits(participants, self._driver.core.id)
         self.waits = [*waits, *self.waits] or thread_location
 
     async def conclude(self, error: BaseException | None) -> None:
@@ -496,7 +500,7 @@ class GlobalTransaction:
             HeuristicOutcome: A branch contradicts the decision.
         """
         self.is_left = True
-        alarm_of(self.loop).clear(self)
+        get_deadline_timer(self.loop).clear(self)
         if self.token is not None:
             self.token.busy()  # keep the slot from being suspended during completion
         try:
@@ -504,15 +508,15 @@ class GlobalTransaction:
             if self.loop.time() >= self.deadline and isinstance(error, Exception | None):
                 self.expired = True
             if self.expired and isinstance(error, Exception | asyncio.CancelledError | None):
-                if self._looking is None:  # the body ended before the loop saw the deadline
-                    self.waits = lateness.standstill(self.deadline)
-                await self._roll_back(self._deadline_passed)
-                if self._looking is not None:
-                    await asyncio.wait({self._looking})
+                if self._diagnosis_task is None:  # the body ended before the loop saw the deadline
+                    self.waits = lateness.describe_blocked_loop(self.deadline)
+                await self._roll_back(self._deadline_message)
+                if self._diagnosis_task is not None:
+                    await asyncio.wait({self._diagnosis_task})
                 if isinstance(error, TransactionAborted):  # an internal wait timed out
                     self.waits = [str(error)]
                 elif error is not None:
-                    self.waits = self.waits or lateness.seen_in(error)
+                    self.waits = self.waits or lateness.describe_traceback(error)
                 raise TransactionAborted(
                     self.why_late, transaction_id=self._driver.core.id, retryable=True
                 ) from error
@@ -523,16 +527,16 @@ class GlobalTransaction:
                 if isinstance(error, asyncio.CancelledError):
                     self.note_outcome(error)
         except BaseException as raised:
-            self._driver.story.told(raised)
+            self._driver.event_logger.caller_result(raised)
             raise
         else:
-            if self._driver.full_story is not None:
-                self._driver.full_story.told(error)
+            if self._driver.debug_logger is not None:
+                self._driver.debug_logger.caller_result(error)
         finally:
             if self.token is not None:
                 self.token.idle()
-                if self._admitted:
-                    self.token.leave()
+                if self._owns_slot:
+                    self.token.release()
 
     async def commit(self) -> None:
         """Commit the transaction.
@@ -544,33 +548,33 @@ class GlobalTransaction:
         """
         locks: tuple[HeldLock, ...] = ()
         try:
-            if self._doom is None and self._is_fenced_locally():
+            if self._abort_cause is None and self._is_fenced_locally():
                 await self._confirm_locks()
             if not self._is_fenced_locally():  # its id may have been published meanwhile
                 locks = self._locks_to_compare()
         except LockLost as lost:
             self.doom_by_lock(lost)
         except asyncio.CancelledError as cancelled:
-            await self._cancelled(cancelled)
+            await self._handle_cancellation(cancelled)
             raise
         attachment = self._encode_attachment()
-        if self._doom is not None:
-            await self._roll_back(str(self._doom), self._doom)
-            raise self._doom
+        if self._abort_cause is not None:
+            await self._roll_back(str(self._abort_cause), self._abort_cause)
+            raise self._abort_cause
         driver = self._driver
         try:
             if driver.core.phase is Phase.ACTIVE:
                 sagas = tuple(self._sagas.values())
                 driver.post(CommitRequested(attachment, sagas, locks))
             remaining = self.deadline - self.loop.time()
-            if not (await driver.until_over(remaining) or driver.core.decided):
+            if not (await driver.wait_done(remaining) or driver.core.decided):
                 await asyncio.wait({self.look_for_waits()})
                 if not driver.decided:
-                    self.waits = self.waits or driver.silent
-                    self._abort(INFO, self._deadline_passed, retryable=True)
-                    await driver.until_decided(GRACE_SECONDS)
+                    self.waits = self.waits or driver.pending_responses
+                    self._abort(INFO, self._deadline_message, retryable=True)
+                    await driver.wait_decided(GRACE_SECONDS)
         except asyncio.CancelledError as cancelled:
-            await self._cancelled(cancelled)
+            await self._handle_cancellation(cancelled)
             raise
         self._raise_unless_committed()
 
@@ -579,29 +583,33 @@ class GlobalTransaction:
         try:
             return self._engine.payloads.encode(self._attachment + self.asked)
         except PayloadCodecError as error:
-            self._doom = self._doom or TransactionAborted(str(error), retryable=True)
+            self._abort_cause = self._abort_cause or TransactionAborted(str(error), retryable=True)
             return b""
 
     def _abort(self, level: int, reason: str, *, retryable: bool = False) -> None:
-        self._driver.story.abort_requested(level, reason)
+        self._driver.event_logger.abort_requested(level, reason)
         self._driver.post(AbortRequested(reason, retryable))
 
     async def _roll_back(self, reason: str, raised: BaseException | None = None) -> None:
         """Roll back, and wait briefly for the branches. Their errors are never raised."""
         driver = self._driver
         if raised is None:  # only the deadline
-            driver.story.abort_requested(INFO, reason)
-        elif driver.full_story is not None:
-            prefix = "it is rollback-only because of" if raised is self._doom else "the body raised"
-            driver.story.abort_requested(DEBUG, f"{prefix} {kind_of(raised)}")
+            driver.event_logger.abort_requested(INFO, reason)
+        elif driver.debug_logger is not None:
+            prefix = (
+                "it is rollback-only because of"
+                if raised is self._abort_cause
+                else "the body raised"
+            )
+            driver.event_logger.abort_requested(DEBUG, f"{prefix} {describe_error_type(raised)}")
         driver.post(AbortRequested(reason))
         remaining = self.deadline - self.loop.time()
-        await driver.until_over(min(max(remaining, GRACE_SECONDS), 2 * GRACE_SECONDS))
+        await driver.wait_done(min(max(remaining, GRACE_SECONDS), 2 * GRACE_SECONDS))
 
-    async def _cancelled(self, cancelled: asyncio.CancelledError) -> None:
+    async def _handle_cancellation(self, cancelled: asyncio.CancelledError) -> None:
         self._abort(DEBUG, "the caller was cancelled")
         try:
-            await self._driver.until_decided(GRACE_SECONDS)
+            await self._driver.wait_decided(GRACE_SECONDS)
         finally:
             self.let_id_out()
             self.note_outcome(cancelled)
@@ -611,14 +619,14 @@ class GlobalTransaction:
         error.add_note(f"transaction {self._driver.core.id}: {self._driver.outcome}")
 
     @property
-    def _deadline_passed(self) -> str:
+    def _deadline_message(self) -> str:
         """The timeout message for logs, without details that might quote user data."""
         return f"the deadline of {self.timeout:g} s passed"
 
     @property
     def why_late(self) -> str:
         """The timeout message, including what the transaction was waiting for, if known."""
-        return ": ".join(filter(None, (self._deadline_passed, "; ".join(self.waits))))
+        return ": ".join(filter(None, (self._deadline_message, "; ".join(self.waits))))
 
     def _raise_unless_committed(self) -> None:
         core = self._driver.core
@@ -628,13 +636,13 @@ class GlobalTransaction:
             )
         if core.outcome is Outcome.COMMITTED:
             return
-        cause = self.why_late if core.reason == self._deadline_passed else core.reason
+        cause = self.why_late if core.reason == self._deadline_message else core.reason
         if core.outcome is Outcome.ABORTED:
             reason = cause or "an abort was recorded first, by recovery or on request"
             raise TransactionAborted(reason, transaction_id=core.id, retryable=core.retryable)
         recorded = core.phase is not Phase.ONE_PHASE
-        reason = cause or self._driver.broken or "; ".join(self._driver.left)
-        pending = core.asked or "the log"
+        reason = cause or self._driver.fatal_error or "; ".join(self._driver.abandoned_reasons)
+        pending = core.deciding_participant or "the log"
         if not reason:
             detail = "".join(f": {wait}" for wait in self.waits[:1])
             reason = f"{pending} did not answer the commit within {self.timeout:g} s{detail}"

@@ -24,31 +24,31 @@ from weakref import ref
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.patches import Patch
-from syncpoint.coordinator.runtime.places import OURS, frames, package_of
+from syncpoint.coordinator.runtime.places import SYNCPOINT_PACKAGES, get_package, iter_frames
 from syncpoint.coordinator.runtime.process_hooks import ProcessHook
 
 HINT = "so that it never ran: write `await`, or close() the coroutine if it is not to run"
 
-STATEMENT_CHARACTERS = 200
-_STATEMENTS = ("query", "statement")
+MAX_STATEMENT_LENGTH = 200
+_STATEMENT_PARAMETERS = ("query", "statement")
 """The names that psycopg and SQLAlchemy give to the SQL parameter."""
 
 _WARNING_FUNCTION = "_warn_unawaited_coroutine"
 _POP_EXCEPT = opmap["POP_EXCEPT"]
 
-_hearing: list[Callable[[str], None]] = []
-_collecting = 0
+_listeners: list[Callable[[str], None]] = []
+_gc_thread = 0
 """The thread that is running the garbage collector, which may discard unrelated coroutines."""
 
 
-def tell(listener: Callable[[str], None]) -> None:
+def add_listener(listener: Callable[[str], None]) -> None:
     """Register a function to be called with a message wherever a coroutine is dropped unawaited."""
-    _hearing.append(listener)
+    _listeners.append(listener)
 
 
 def is_collecting() -> bool:
     """Return True if this thread is running the garbage collector, and so unrelated finalizers."""
-    return _collecting == threading.get_ident()
+    return _gc_thread == threading.get_ident()
 
 
 def _wrap_warning(original: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -60,9 +60,9 @@ def _wrap_warning(original: Callable[[Any], None]) -> Callable[[Any], None]:
         if WARNING_HOOK.is_installed and not is_collecting():
             with suppress(Exception):  # Python's own warning must still be emitted
                 discarding_frame = _discarding_frame(report_unawaited, sys._getframe(1))
-                if not _is_given_up(discarding_frame):
-                    reason = _told(coro, discarding_frame)
-                    for listener in _hearing:
+                if not _was_dropped_with_exception(discarding_frame):
+                    reason = _describe_missing_await(coro, discarding_frame)
+                    for listener in _listeners:
                         listener(reason)
         if not is_standard or coro.cr_origin is not None:
             original(coro)
@@ -78,13 +78,13 @@ def _discarding_frame(wrapper: object, caller: FrameType) -> FrameType:
     """Return the frame that dropped the coroutine, skipping wrappers installed over this one."""
     outermost = getattr(warnings, _WARNING_FUNCTION)
     if outermost is not wrapper:
-        for frame in frames():
+        for frame in iter_frames():
             if frame.f_code is getattr(outermost, "__code__", None):
                 caller = frame.f_back or caller
     return caller
 
 
-def _is_given_up(discarding_frame: FrameType) -> bool:
+def _was_dropped_with_exception(discarding_frame: FrameType) -> bool:
     """Return True if the coroutine's receiver failed or was cancelled before it could await it.
 
     The traceback then holds the coroutine, which is dropped with the exception: at the end of an
@@ -95,41 +95,48 @@ def _is_given_up(discarding_frame: FrameType) -> bool:
         return True
     loop = asyncio_compat.running_loop()
     is_between_tasks = loop is not None and asyncio.current_task(loop) is None
-    return is_between_tasks and package_of(discarding_frame) == "asyncio"
+    return is_between_tasks and get_package(discarding_frame) == "asyncio"
 
 
-def shown(call: Any) -> str:
+def format_call(call: Any) -> str:
     """Format an unstarted coroutine or an asynchronous generator, with its SQL statement."""
     frame = getattr(call, "cr_frame", None) or getattr(call, "ag_frame", None)
     arguments = {} if frame is None else frame.f_locals
-    statement = next((str(arguments[name]) for name in _STATEMENTS if name in arguments), "")
-    return f"{_own(call.__qualname__)}({' '.join(statement.split()):.{STATEMENT_CHARACTERS}})"
+    statement = next(
+        (str(arguments[name]) for name in _STATEMENT_PARAMETERS if name in arguments), ""
+    )
+    return (
+        f"{_strip_locals(call.__qualname__)}({' '.join(statement.split()):.{MAX_STATEMENT_LENGTH}})"
+    )
 
 
-def _own(name: str) -> str:
+def _strip_locals(name: str) -> str:
     return name.rpartition("<locals>.")[2]
 
 
-def _told(coroutine: CoroutineType[Any, Any, Any], discarding_frame: FrameType) -> str:
+def _describe_missing_await(
+    coroutine: CoroutineType[Any, Any, Any], discarding_frame: FrameType
+) -> str:
     code, location = discarding_frame.f_code, ""
-    if package_of(discarding_frame) not in (*OURS, "asyncio"):
+    if get_package(discarding_frame) not in (*SYNCPOINT_PACKAGES, "asyncio"):
         location = (
-            f" in {_own(code.co_qualname)}(), {code.co_filename}:{discarding_frame.f_lineno},"
+            f" in {_strip_locals(code.co_qualname)}(), "
+            f"{code.co_filename}:{discarding_frame.f_lineno},"
         )
-    return f"{shown(coroutine)} was called{location} without `await`, {HINT}"
+    return f"{format_call(coroutine)} was called{location} without `await`, {HINT}"
 
 
 def _note_collection(phase: str, _: object) -> None:
-    global _collecting
-    _collecting = threading.get_ident() if phase == "start" else 0
+    global _gc_thread
+    _gc_thread = threading.get_ident() if phase == "start" else 0
 
 
 _T = TypeVar("_T")
 
-LOOKED_THROUGH = 64
+PRUNE_THRESHOLD = 64
 
 
-class HandedOut:
+class AwaitTracker:
     """Tracks the awaitables handed to one transaction's body, to find those never awaited.
 
     References are weak, and tracking a call costs a fraction of a microsecond.
@@ -138,47 +145,47 @@ class HandedOut:
     def __init__(self) -> None:
         self._calls: list[ref[Any]] = []
         self._others: list[Callable[[], str]] = []
-        self._most = LOOKED_THROUGH
+        self._prune_at = PRUNE_THRESHOLD
 
-    def call(self, coroutine: _T) -> _T:
+    def track(self, coroutine: _T) -> _T:
         """Track a coroutine until it has started, and return it."""
         calls = self._calls
         calls.append(ref(coroutine))
-        if len(calls) > self._most:
-            self._calls = [reference for reference in self._calls if _is_waiting(reference())]
-            self._most = 2 * len(self._calls) + LOOKED_THROUGH
+        if len(calls) > self._prune_at:
+            self._calls = [reference for reference in self._calls if _is_unstarted(reference())]
+            self._prune_at = 2 * len(self._calls) + PRUNE_THRESHOLD
         return coroutine
 
-    def verb(self, name: str, coroutine: _T) -> _T:
+    def track_as(self, name: str, coroutine: _T) -> _T:
         """Track a coroutine under the name by which its caller knows it, and return it."""
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
-        return self.call(coroutine)
+        return self.track(coroutine)
 
-    def other(self, describe: Callable[[], str]) -> None:
+    def track_other(self, describe: Callable[[], str]) -> None:
         """Track an object that is not a coroutine, for which Python emits no warning.
 
         `describe` returns the object's name, or an empty string once it has started.
         """
         self._others.append(describe)
-        if len(self._others) > self._most:
+        if len(self._others) > self._prune_at:
             self._others = [entry for entry in self._others if entry()]
-            self._most = 2 * len(self._others) + LOOKED_THROUGH
+            self._prune_at = 2 * len(self._others) + PRUNE_THRESHOLD
 
-    def left(self) -> str:
+    def describe_unawaited(self) -> str:
         """Return a message that lists the unstarted calls, or an empty string if there are none."""
-        unawaited = [shown(call) for entry in self._calls if _is_waiting(call := entry())]
+        unawaited = [format_call(call) for entry in self._calls if _is_unstarted(call := entry())]
         unawaited += [name for entry in self._others if (name := entry())]
         self._others.clear()
         return f"{', '.join(unawaited)} was called without `await`, {HINT}" if unawaited else ""
 
-    def refuse_what_is_left(self) -> None:
+    def ensure_all_awaited(self) -> None:
         """Raise `TransactionAborted` if any tracked call has not started."""
-        message = self.left()
+        message = self.describe_unawaited()
         if message:
             raise TransactionAborted(message)
 
 
-def _is_waiting(coroutine: Any) -> bool:
+def _is_unstarted(coroutine: Any) -> bool:
     return coroutine is not None and getcoroutinestate(coroutine) == CORO_CREATED
 
 
@@ -188,10 +195,10 @@ def _add_gc_callback() -> None:
 
 
 def _remove_gc_callback() -> None:
-    global _collecting
+    global _gc_thread
     with suppress(ValueError):
         gc.callbacks.remove(_note_collection)
-    _collecting = 0
+    _gc_thread = 0
 
 
 def _patch_warning() -> None:

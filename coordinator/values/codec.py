@@ -17,14 +17,14 @@ import msgspec
 from syncpoint.coordinator.values import plain, records, scalars, stored
 from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS
 from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
-from syncpoint.coordinator.values.hints import Member, describe, reachable_classes
-from syncpoint.coordinator.values.reader import Reader
-from syncpoint.coordinator.values.writer import Writer
+from syncpoint.coordinator.values.hints import UnionMember, describe, reachable_classes
+from syncpoint.coordinator.values.reader import ValueReader
+from syncpoint.coordinator.values.writer import ValueWriter
 
 _PLACEHOLDER = "$model"
 
 
-class Encoded(NamedTuple):
+class EncodedValue(NamedTuple):
     """An encoded value.
 
     Attributes:
@@ -43,7 +43,7 @@ class _PlainCopy(NamedTuple):
     has_models: bool
 
 
-class Codec:
+class ValueCodec:
     """The codec of one annotation.
 
     Attributes:
@@ -84,36 +84,36 @@ class Codec:
 
     def encode(
         self, value: object, *, allow_conversion: bool = True, with_aliases: bool = False
-    ) -> Encoded:
+    ) -> EncodedValue:
         """Encode a value; see `ValueWriter` for the options. Raises `CodecError`."""
         try:
             return self._encode(
-                value, Writer(allow_conversion=allow_conversion, with_aliases=with_aliases)
+                value, ValueWriter(allow_conversion=allow_conversion, with_aliases=with_aliases)
             )
         except RecursionError:
             raise CodecError("it contains itself, or is nested too deeply") from None
 
-    def _encode(self, value: object, writer: Writer) -> Encoded:
+    def _encode(self, value: object, writer: ValueWriter) -> EncodedValue:
         copy = self._copy_through_plain(value)
         is_plain = copy is not None and not copy.has_models
         is_lossless = copy is not None and is_plain and plain.is_identical(value, copy.value)
         if copy is not None and is_lossless and not self._runs_code:
-            return Encoded(copy.data, copy.value)
+            return EncodedValue(copy.data, copy.value)
         try:
             node = writer.write(value, self.annotation)
         except CodecError:
             if copy is not None and is_lossless:  # __post_init__ restores what cannot be stored
-                return Encoded(copy.data, copy.value)
+                return EncodedValue(copy.data, copy.value)
             raise
         data = msgspec.json.encode(node)
-        exact = Reader().read(msgspec.json.decode(data), self.annotation)
+        exact = ValueReader().read(msgspec.json.decode(data), self.annotation)
         if copy is None:
-            return Encoded(stored.EXACT + data, exact)
+            return EncodedValue(stored.EXACT + data, exact)
         agrees = plain.is_identical(exact, copy.value)
         if agrees and is_plain and not self._runs_code:  # the value was only converted
-            return Encoded(msgspec.json.encode(copy.value), copy.value)
+            return EncodedValue(msgspec.json.encode(copy.value), copy.value)
         prefix = stored.COMPATIBLE if agrees and writer.is_compatible else stored.EXACT
-        return Encoded(prefix + data, copy.value)
+        return EncodedValue(prefix + data, copy.value)
 
     def _copy_through_plain(self, value: object) -> _PlainCopy | None:
         """Copy a value through plain JSON, which checks it against the annotation.
@@ -135,7 +135,7 @@ class Codec:
         def restore_model(cls: Any, node: Any) -> Any:
             is_held = bool(models) and isinstance(node, dict) and _PLACEHOLDER in node
             restored.append(models[node[_PLACEHOLDER]] if is_held else plain.read_model(cls, node))
-            if not isinstance(restored[-1], cls) and Member(cls).accepts(restored[-1]):
+            if not isinstance(restored[-1], cls) and UnionMember(cls).accepts(restored[-1]):
                 raise TypeError  # a generic model without type arguments, which msgspec rejects
             return restored[-1]
 
@@ -167,7 +167,7 @@ class Codec:
                 hint = describe(self.annotation)
                 if node is None and not (hint.is_optional or hint.is_open):
                     raise CodecError("Expected a value, got `null`")
-                return Reader(ignore_unknown=ignore_unknown).read(node, self.annotation)
+                return ValueReader(ignore_unknown=ignore_unknown).read(node, self.annotation)
             if self._has_plain_form and self._decoder is not None and not self._runs_code:
                 with suppress(msgspec.ValidationError):
                     value = self._decoder.decode(data)
@@ -212,7 +212,9 @@ class Codec:
 def encode_with_tags(value: object) -> bytes:
     """Encode a value that has no annotation, naming all its classes. Raises `CodecError`."""
     try:
-        return stored.EXACT + msgspec.json.encode(Writer(with_aliases=True).write_tagged(value))
+        return stored.EXACT + msgspec.json.encode(
+            ValueWriter(with_aliases=True).write_tagged(value)
+        )
     except RecursionError:
         raise CodecError("it contains itself, or is nested too deeply") from None
 

@@ -16,7 +16,7 @@ _CONCRETE: dict[type, type] = {
 _WRAPPERS = ("Annotated", "Final", "Required", "NotRequired", "ReadOnly")
 
 
-class Member(NamedTuple):
+class UnionMember(NamedTuple):
     """One alternative of an annotation: a class and its type arguments."""
 
     cls: type
@@ -38,7 +38,7 @@ class Member(NamedTuple):
             return False
 
 
-class Hint(NamedTuple):
+class TypeHint(NamedTuple):
     """The alternatives of an annotation.
 
     Attributes:
@@ -47,7 +47,7 @@ class Hint(NamedTuple):
         is_optional: True if None is an alternative.
     """
 
-    members: tuple[Member, ...]
+    members: tuple[UnionMember, ...]
     is_open: bool
     is_optional: bool
 
@@ -91,11 +91,11 @@ class Hint(NamedTuple):
         declared = {name for member in members for name in field_annotations(member)}
         return [key for key in mapping if key not in declared]
 
-    def member(self, cls: type) -> Member:
+    def member(self, cls: type) -> UnionMember:
         """Return the alternative for exactly `cls`, or one without type arguments."""
-        return next((member for member in self.members if member.cls is cls), Member(cls))
+        return next((member for member in self.members if member.cls is cls), UnionMember(cls))
 
-    def _related(self, cls: type) -> list[Member]:
+    def _related(self, cls: type) -> list[UnionMember]:
         return [m for m in self.members if m.concrete is cls or _is_subclass(cls, m.cls)]
 
     def _union(self, options: list[Any]) -> Any:
@@ -104,7 +104,7 @@ class Hint(NamedTuple):
         return options[0] if len(options) == 1 else Union.__getitem__(tuple(options))
 
 
-def describe(annotation: Any) -> Hint:
+def describe(annotation: Any) -> TypeHint:
     """Return the alternatives of an annotation."""
     try:
         return _describe_cached(annotation)
@@ -112,24 +112,24 @@ def describe(annotation: Any) -> Hint:
         return _describe(annotation)
 
 
-def _describe(annotation: Any) -> Hint:
+def _describe(annotation: Any) -> TypeHint:
     leaves = _flatten(annotation)
     members = tuple(leaf for leaf in leaves if leaf is not None and leaf.cls is not NoneType)
-    return Hint(members, None in leaves, Member(NoneType) in leaves)
+    return TypeHint(members, None in leaves, UnionMember(NoneType) in leaves)
 
 
 _describe_cached = lru_cache(4096)(_describe)
 
 
-def _flatten(annotation: Any) -> list[Member | None]:
+def _flatten(annotation: Any) -> list[UnionMember | None]:
     """List the alternatives; None stands for any class."""
     origin, args = get_origin(annotation), get_args(annotation)
     if annotation is None:
-        return [Member(NoneType)]
+        return [UnionMember(NoneType)]
     if origin in (Union, UnionType):
         return [leaf for arg in args for leaf in _flatten(arg)]
     if origin is Literal:
-        return [Member(cls) for cls in dict.fromkeys(map(type, args))]
+        return [UnionMember(cls) for cls in dict.fromkeys(map(type, args))]
     if origin is not None and getattr(origin, "__name__", "") in _WRAPPERS:
         return _flatten(args[0])
     if hasattr(annotation, "__supertype__"):
@@ -143,7 +143,7 @@ def _flatten(annotation: Any) -> list[Member | None]:
         return _flatten(annotation.__bound__)
     if not isinstance(cls, type) or cls in (Any, object) or _is_pydantic_marker(cls):
         return [None]
-    return [Member(cls, args)]
+    return [UnionMember(cls, args)]
 
 
 def _is_pydantic_marker(cls: type) -> bool:
@@ -164,7 +164,7 @@ def _is_subclass(cls: type, base: type) -> bool:
         return False
 
 
-def field_annotations(member: Member) -> dict[str, Any]:
+def field_annotations(member: UnionMember) -> dict[str, Any]:
     """Return the annotations of a class's attributes, with its type arguments filled in."""
     annotations = _class_annotations(member.cls)
     if not member.args:
@@ -183,7 +183,7 @@ def _class_annotations(cls: type) -> dict[str, Any]:
             annotations.update(getattr(base, "__annotations__", {}))
     for base in vars(cls).get("__orig_bases__", ()):  # as in `class Sub(Base[Item])`
         if isinstance(origin := get_origin(base), type):
-            inherited = field_annotations(Member(origin, get_args(base)))
+            inherited = field_annotations(UnionMember(origin, get_args(base)))
             own = vars(cls).get("__annotations__", {})
             annotations.update({k: v for k, v in inherited.items() if k not in own})
     resolved = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", {})
@@ -210,5 +210,5 @@ def reachable_classes(annotation: Any) -> set[type]:
             pending += member.args
             if member.cls not in classes:
                 classes.add(member.cls)
-                pending += field_annotations(Member(member.cls)).values()
+                pending += field_annotations(UnionMember(member.cls)).values()
     return classes

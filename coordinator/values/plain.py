@@ -16,7 +16,7 @@ import msgspec
 from syncpoint.coordinator.values import records, scalars
 from syncpoint.coordinator.values.errors import UnknownToThisCode
 from syncpoint.coordinator.values.hints import (
-    Member,
+    UnionMember,
     describe,
     field_annotations,
     is_typed_dict,
@@ -151,7 +151,7 @@ def reject_unknown_fields(node: Any, annotation: Any, path: str = "$") -> None:
         raise failure
 
 
-def _children(node: Any, member: Member, path: str) -> list[tuple[Any, Any, str]] | None:
+def _children(node: Any, member: UnionMember, path: str) -> list[tuple[Any, Any, str]] | None:
     """List the parts of `node` with their annotations; None if it cannot be a `member`."""
     cls = member.cls
     if records.is_root_model(cls):
@@ -184,7 +184,7 @@ def _children(node: Any, member: Member, path: str) -> list[tuple[Any, Any, str]
     return [(item, hint.item(member.concrete, i), f"{path}[{i}]") for i, item in enumerate(node)]
 
 
-def _keys(member: Member) -> dict[str, Any]:
+def _keys(member: UnionMember) -> dict[str, Any]:
     """Map the JSON keys of a class to their annotations, in the order of the array layout."""
     cls, annotations = member.cls, field_annotations(member)
     config = getattr(cls, "__struct_config__", None)

@@ -9,11 +9,11 @@ from typing import Any
 from syncpoint.coordinator.values import imports, objects, records, scalars, stored
 from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS, find_class
 from syncpoint.coordinator.values.errors import CodecError, UnknownClass, UnknownToThisCode
-from syncpoint.coordinator.values.hints import Hint, describe, field_annotations
+from syncpoint.coordinator.values.hints import TypeHint, describe, field_annotations
 from syncpoint.coordinator.values.writer import FACTORY, MAXLEN, SUBCLASSED_SCALARS, UNDECLARED
 
 
-class Reader:
+class ValueReader:
     """Rebuilds values. With `ignore_unknown`, fields that a class does not define are dropped."""
 
     def __init__(self, *, ignore_unknown: bool = False) -> None:
@@ -59,7 +59,7 @@ class Reader:
         except (ImportError, AttributeError, ValueError) as error:
             raise UnknownClass(f"this process cannot import {name}", path) from error
 
-    def _instance(self, cls: Any, node: dict[str, Any], hint: Hint, path: str) -> Any:
+    def _instance(self, cls: Any, node: dict[str, Any], hint: TypeHint, path: str) -> Any:
         try:
             return self._build(cls, node, hint, path)
         except CodecError:
@@ -67,7 +67,7 @@ class Reader:
         except (ValueError, TypeError, LookupError, AttributeError) as error:
             raise CodecError(f"the stored value is not a valid `{cls.__name__}`", path) from error
 
-    def _build(self, cls: Any, node: dict[str, Any], hint: Hint, path: str) -> Any:
+    def _build(self, cls: Any, node: dict[str, Any], hint: TypeHint, path: str) -> Any:
         if cls in (str, int, bool):
             return _require(node[stored.VALUE], cls)
         if scalars.is_scalar(cls):
@@ -101,7 +101,7 @@ class Reader:
         content = None if builtin is None else self._build(builtin, node, hint, path)
         return objects.build(cls, content, self._state(node, path))
 
-    def _mapping(self, cls: Any, node: dict[str, Any], hint: Hint, path: str) -> Any:
+    def _mapping(self, cls: Any, node: dict[str, Any], hint: TypeHint, path: str) -> Any:
         mapping = defaultdict(find_class(node[FACTORY])) if FACTORY in node else cls()
         key_annotation = hint.key(cls)
         for key_node, item in node[stored.PAIRS]:
@@ -113,7 +113,7 @@ class Reader:
             raise UnknownToThisCode(f"the field `{unknown[0]}` is not defined here", path)
         return mapping
 
-    def _record(self, cls: Any, node: dict[str, Any], hint: Hint, path: str) -> Any:
+    def _record(self, cls: Any, node: dict[str, Any], hint: TypeHint, path: str) -> Any:
         names = records.field_names(cls) or ()
         given = {name: item for name, item in node.items() if not name.startswith("$")}
         if stored.VALUE in node:

@@ -14,7 +14,7 @@ import msgspec
 from syncpoint.coordinator.values import imports, objects, plain, records, scalars, stored
 from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS, name_class
 from syncpoint.coordinator.values.errors import CodecError
-from syncpoint.coordinator.values.hints import Hint, Member, describe, field_annotations
+from syncpoint.coordinator.values.hints import TypeHint, UnionMember, describe, field_annotations
 
 MAXLEN = "$maxlen"
 FACTORY = "$factory"
@@ -25,7 +25,7 @@ SUBCLASSED_SCALARS = (str, int, float)
 _NOT_A_SUBTYPE = ((bool, int), (datetime, date))
 
 
-class Writer:
+class ValueWriter:
     """Converts one value.
 
     Attributes:
@@ -83,7 +83,7 @@ class Writer:
         """Return the JSON node of a value without an annotation, which may hold any record."""
         return self._in_model(value, Any, "$")
 
-    def _as_standard_type(self, value: Any, hint: Hint) -> Any:
+    def _as_standard_type(self, value: Any, hint: TypeHint) -> Any:
         """Replace a value whose class cannot be restored, but is not needed, by an equal one."""
         cls = type(value)
         if cls is not UUID and cls.__name__ == "UUID" and isinstance(value, UUID):
@@ -94,7 +94,7 @@ class Writer:
                 return dict(value)
         return value
 
-    def _convert(self, value: Any, annotation: Any, hint: Hint, path: str) -> Any:
+    def _convert(self, value: Any, annotation: Any, hint: TypeHint, path: str) -> Any:
         cls = type(value)
         if records.field_names(cls) is not None and not isinstance(value, tuple):
             raise CodecError(_lost_class(cls, hint), path)
@@ -107,7 +107,7 @@ class Writer:
             raise CodecError(_lost_class(cls, hint), path)
         return converted
 
-    def _content(self, value: Any, hint: Hint, path: str) -> dict[str, Any]:
+    def _content(self, value: Any, hint: TypeHint, path: str) -> dict[str, Any]:
         cls = type(value)
         if cls in (str, int, bool):
             if cls is str:
@@ -134,7 +134,7 @@ class Writer:
             return {"name": value.name, "email": value.email}
         return self._object(value, hint, path)
 
-    def _object(self, value: Any, hint: Hint, path: str) -> dict[str, Any]:
+    def _object(self, value: Any, hint: TypeHint, path: str) -> dict[str, Any]:
         cls = type(value)
         is_custom_type = self._model_depth and objects.compares_by_value(cls)
         is_restorable = False
@@ -152,7 +152,7 @@ class Writer:
         }
         return node if content is None else {**self._content(content, hint, path), **node}
 
-    def _collection(self, value: Any, hint: Hint, path: str) -> dict[str, Any]:
+    def _collection(self, value: Any, hint: TypeHint, path: str) -> dict[str, Any]:
         cls = type(value)
         items = [
             self.write(item, hint.item(cls, index), f"{path}[{index}]")
@@ -164,7 +164,7 @@ class Writer:
             {stored.VALUE: items, MAXLEN: value.maxlen} if cls is deque else {stored.VALUE: items}
         )
 
-    def _mapping(self, value: Any, hint: Hint, path: str) -> dict[str, Any]:
+    def _mapping(self, value: Any, hint: TypeHint, path: str) -> dict[str, Any]:
         cls, key_annotation = type(value), hint.key(type(value))
         undeclared = hint.undeclared_keys(value)
         has_text_keys = describe(key_annotation).implied is str and not self._model_depth
@@ -187,7 +187,7 @@ class Writer:
             node[FACTORY] = name_class(value.default_factory)
         return node
 
-    def _record(self, value: Any, hint: Hint, path: str) -> dict[str, Any]:
+    def _record(self, value: Any, hint: TypeHint, path: str) -> dict[str, Any]:
         cls = type(value)
         is_pydantic = records.is_pydantic(cls)
         is_annotated = any(member.cls is cls for member in hint.members)
@@ -226,7 +226,7 @@ class Writer:
             )
         if records.is_root_model(cls) and "root" in node:
             node[stored.VALUE] = node.pop("root")
-        annotations = field_annotations(Member(cls))
+        annotations = field_annotations(UnionMember(cls))
         if model.model_extra:
             node[stored.EXTRA] = self._in_model(model.model_extra, dict[str, Any], path)
             self.is_compatible = False
@@ -254,7 +254,7 @@ class Writer:
             self._model_depth -= 1
 
 
-def _fits(value: object, hint: Hint) -> bool:
+def _fits(value: object, hint: TypeHint) -> bool:
     if hint.is_open or (value is None and hint.is_optional):
         return True
     return any(
@@ -299,7 +299,7 @@ def _is_fixed_default(field: Any, value: object) -> bool:
     return field.default_factory is None and plain.is_identical(field.default, value)
 
 
-def _lost_class(cls: type, hint: Hint) -> str:
+def _lost_class(cls: type, hint: TypeHint) -> str:
     other = (
         hint.members[0].concrete.__name__ if hint.members else "dict" if hint.is_open else "None"
     )

@@ -12,42 +12,42 @@ import random
 from collections.abc import Iterable, Mapping, Sequence
 
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
-from syncpoint.coordinator.stores.base import Limits, StoreRolledBack
-from syncpoint.coordinator.stores.operations import Pair
-from syncpoint.coordinator.stores.optimistic import Seen
+from syncpoint.coordinator.stores.base import StoreLimits, StoreRolledBack
+from syncpoint.coordinator.stores.operations import KeyValue
+from syncpoint.coordinator.stores.optimistic import VersionedKey
 from syncpoint.coordinator.stores.parts import INLINE, ChunkedStore
 from syncpoint.coordinator.stores.ranges import RangeRead, plan_reads
 from syncpoint.coordinator.stores.retrying import check_not_forked
-from syncpoint.coordinator.stores.snapshot import Range, Touched
+from syncpoint.coordinator.stores.snapshot import AccessSet, KeyRange
 from syncpoint.coordinator.zookeeper import messages
-from syncpoint.coordinator.zookeeper.connection import Connection, SessionRefused
-from syncpoint.coordinator.zookeeper.listing import Lister, sort_names
-from syncpoint.coordinator.zookeeper.messages import Node, Operation
-from syncpoint.coordinator.zookeeper.paths import ATTEMPTS, TABLES, Paths
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+from syncpoint.coordinator.zookeeper.connection import SessionRefused, ZooKeeperConnection
+from syncpoint.coordinator.zookeeper.listing import RangeLister, sort_names
+from syncpoint.coordinator.zookeeper.messages import Znode, ZooKeeperOperation
+from syncpoint.coordinator.zookeeper.paths import ATTEMPTS, TABLES, ZnodePaths
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 
-_READS_MOST = 500
+_MAX_READS = 500
 _LARGE_RESPONSE = 256 * 1024
 """Bytes from which a response is parsed in a thread, so that the event loop keeps running."""
 _CONFLICTS = (messages.BAD_VERSION, messages.NODE_EXISTS, messages.NO_NODE, messages.NOT_EMPTY)
 
 
-class ZooKeeper(ChunkedStore):
+class ZooKeeperStore(ChunkedStore):
     """A `KeyValueStore` in ZooKeeper, over one connection to the server that responded last."""
 
-    place: ZooKeeperPlace
-    limits = Limits(operations=400, each_counts=True, bytes=600_000)
+    url: ZooKeeperURL
+    limits = StoreLimits(operations=400, counts_every_key=True, bytes=600_000)
 
-    def __init__(self, url: ZooKeeperPlace, *, request_seconds: float | None = None) -> None:
+    def __init__(self, url: ZooKeeperURL, *, request_seconds: float | None = None) -> None:
         super().__init__(url, request_seconds=request_seconds)
-        self._paths = Paths(url.prefix)
-        self._lister = Lister(self._paths, self._read)
-        self._rights = messages.ANYBODY if url.user is None else messages.CREATOR
+        self._paths = ZnodePaths(url.prefix)
+        self._lister = RangeLister(self._paths, self._read)
+        self._acl = messages.OPEN_ACL if url.user is None else messages.CREATOR_ACL
         self._servers = list(url.endpoints)
         random.shuffle(self._servers)
-        self._connection: Connection | None = None
+        self._connection: ZooKeeperConnection | None = None
         self._connecting = asyncio.Lock()
-        self._known = 0
+        self._last_zxid = 0
         """The highest zxid that any server has reported."""
         self._is_open = False
         self._process = 0
@@ -56,7 +56,7 @@ class ZooKeeper(ChunkedStore):
     async def open(self) -> None:
         await self.close()
         self._is_open, self._process = True, os.getpid()
-        await self._open_by(self._make_tables)
+        await self._open_with_retry(self._create_tables)
 
     async def close(self) -> None:
         self._is_open = False
@@ -64,14 +64,14 @@ class ZooKeeper(ChunkedStore):
         if connection is not None and self._process == os.getpid():
             connection.close()
 
-    async def _make_tables(self, seconds: float) -> None:
+    async def _create_tables(self, seconds: float) -> None:
         root = self._paths.root
         segments = root.strip("/").split("/")
         parents = ["/" + "/".join(segments[:offset]) for offset in range(1, len(segments))]
         acl = await self._choose_parent_acl(parents, seconds)
         creates = [messages.create(path, b"", acl) for path in parents]
         creates += map(self._create, (root, *(f"{root}/{table}" for table in TABLES)))
-        errors = [error for error, _ in await self._ask_all(creates, seconds)]
+        errors = [error for error, _ in await self._request_all(creates, seconds)]
         # The server checks the parent's ACL before it looks for the node. So a denial down to the
         # root matters only if it leaves the tables without a parent.
         if messages.NO_NODE in errors:
@@ -84,17 +84,19 @@ class ZooKeeper(ChunkedStore):
 
         ACLs are not inherited, so a shared parent would otherwise open a restricted subtree.
         """
-        if self.place.user is None or not parents:
-            return self._rights
-        acls = await self._ask_all([*map(messages.get_acl, ("/", *parents))], seconds)
+        if self.url.user is None or not parents:
+            return self._acl
+        acls = await self._request_all([*map(messages.get_acl, ("/", *parents))], seconds)
         error, acl = next(entry for entry in reversed(acls) if entry[0] != messages.NO_NODE)
-        return messages.SHARED_PARENT if not error and messages.is_shared(acl) else self._rights
+        return messages.SHARED_PARENT_ACL if not error and messages.is_shared(acl) else self._acl
 
     # Reading.
 
-    async def _look(self, access: Touched, seconds: float) -> Mapping[bytes, Seen]:
+    async def _read_snapshot(
+        self, access: AccessSet, seconds: float
+    ) -> Mapping[bytes, VersionedKey]:
         # A check that the ACL of "/" refuses still passes through the quorum.
-        error, _ = await self._ask(messages.together([messages.check("/")]), seconds)
+        error, _ = await self._request(messages.multi([messages.check("/")]), seconds)
         self._check(error, messages.NO_AUTH)
         planned = plan_reads(access)
         ranges = dict(planned)
@@ -113,14 +115,14 @@ class ZooKeeper(ChunkedStore):
             ranges |= longer
 
     async def _read_keys(
-        self, access: Touched, ranges: Mapping[Range, RangeRead], seconds: float
-    ) -> tuple[dict[bytes, Seen], list[bytes]]:
+        self, access: AccessSet, ranges: Mapping[KeyRange, RangeRead], seconds: float
+    ) -> tuple[dict[bytes, VersionedKey], list[bytes]]:
         """Return the keys found, and the sorted keys that were listed to have their values read."""
         # Where names suffice and are in one folder, they are listed at the same moment as the keys.
         parents = {
             key_range: parent
             for key_range, read in ranges.items()
-            if not read.needs_values and (parent := self._paths.find_folder(*key_range))
+            if not read.needs_values and (parent := self._paths.find_parent(*key_range))
         }
         listed: dict[bool, set[bytes]] = {}
         for with_values in (False, True):
@@ -138,89 +140,98 @@ class ZooKeeper(ChunkedStore):
         for key_range, node in parents.items():
             names = self._lister.select(key_range, ranges[key_range].limit, node, children[node])
             listed[False].update(names)
-        seen = {key: Seen(Pair(key, INLINE, 1, 1, 1), -1) for key in listed[False].difference(keys)}
+        seen = {
+            key: VersionedKey(KeyValue(key, INLINE, 1, 1, 1), -1)
+            for key in listed[False].difference(keys)
+        }
         for key, response in zip(keys, responses, strict=False):
-            if isinstance(response, Node):
-                pair = Pair(key, response.data, response.created, response.modified, 1)
-                seen[key] = Seen(pair, response.version)
+            if isinstance(response, Znode):
+                pair = KeyValue(key, response.data, response.created, response.modified, 1)
+                seen[key] = VersionedKey(pair, response.version)
             elif response:
-                seen[key] = Seen(Pair(key, INLINE + bytes.fromhex(response[0]), 1, 1, 1), 0)
+                seen[key] = VersionedKey(
+                    KeyValue(key, INLINE + bytes.fromhex(response[0]), 1, 1, 1), 0
+                )
         return seen, sorted(listed[True])
 
-    def _read_operation(self, key: bytes) -> Operation:
-        node = self._paths.where(key).node
+    def _read_operation(self, key: bytes) -> ZooKeeperOperation:
+        node = self._paths.locate(key).node
         return messages.children(node) if key.startswith(self._attempts) else messages.get(node)
 
     async def _read(
-        self, reads: Sequence[Operation], seconds: float
-    ) -> list[Node | list[str] | None]:
-        results: list[Node | list[str] | None] = []
-        for offset in range(0, len(reads), _READS_MOST):
-            part = messages.together(reads[offset : offset + _READS_MOST], reads=True)
-            error, response = await self._ask(part, seconds)
+        self, reads: Sequence[ZooKeeperOperation], seconds: float
+    ) -> list[Znode | list[str] | None]:
+        results: list[Znode | list[str] | None] = []
+        for offset in range(0, len(reads), _MAX_READS):
+            part = messages.multi(reads[offset : offset + _MAX_READS], reads=True)
+            error, response = await self._request(part, seconds)
             self._check(error)
-            parsed = messages.found(response)
+            parsed = messages.decode_multi_read(response)
             is_large = len(response) > _LARGE_RESPONSE
             try:
                 results += await asyncio.to_thread(list, parsed) if is_large else parsed
             except messages.ReadFailed as failure:
-                raise self._explain(failure.code) from failure
+                raise self._error_for_code(failure.code) from failure
         return results
 
     # Writing.
 
-    async def _change(
+    async def _compare_and_write(
         self,
-        unchanged: Mapping[bytes, Seen | None],
-        changed: Mapping[bytes, Pair | None],
+        unchanged: Mapping[bytes, VersionedKey | None],
+        changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
-        operations: list[Operation] = []
+        operations: list[ZooKeeperOperation] = []
         for key, seen in unchanged.items():
             is_changed, pair = key in changed, changed.get(key)
             if key.startswith(self._attempts):
                 operations += self._attempt_operations(key, seen, pair, is_changed=is_changed)
                 continue
-            node = self._paths.where(key).node
+            node = self._paths.locate(key).node
             if not is_changed:
                 operations += self._check_operations(node, seen)
             elif pair is None:
-                operations.append(messages.delete(node, -1 if seen is None else seen.mark))
+                operations.append(messages.delete(node, -1 if seen is None else seen.cas_version))
             elif seen is None:
                 operations.append(self._create(node, pair.value))
             else:
-                operations.append(messages.put(node, pair.value, seen.mark))
-        request = messages.together(operations)
+                operations.append(messages.put(node, pair.value, seen.cas_version))
+        request = messages.multi(operations)
         for _ in range(2):
-            error, response = await self._ask(request, seconds)
-            failed = error or next((code for code in messages.errors(response) if code), 0)
+            error, response = await self._request(request, seconds)
+            failed = error or next(
+                (code for code in messages.decode_multi_errors(response) if code), 0
+            )
             if not failed:
-                return self._known
+                return self._last_zxid
             self._check(failed, *_CONFLICTS)
             if failed != messages.NO_NODE:
                 return None
             # Usually the bucket for the current few seconds is missing.
-            await self._make_folders([key for key, seen in unchanged.items() if not seen], seconds)
+            await self._create_containers(
+                [key for key, seen in unchanged.items() if not seen], seconds
+            )
         return None
 
-    def _create(self, node: str, value: bytes = b"") -> Operation:
-        return messages.create(node, value, self._rights)
+    def _create(self, node: str, value: bytes = b"") -> ZooKeeperOperation:
+        return messages.create(node, value, self._acl)
 
-    def _check_operations(self, node: str, seen: Seen | None) -> list[Operation]:
+    def _check_operations(self, node: str, seen: VersionedKey | None) -> list[ZooKeeperOperation]:
         """Return operations that assert a node's version, or its absence by create and delete."""
         if seen is None:
             return [self._create(node), messages.delete(node)]
-        return [messages.check(node, seen.mark)]
+        return [messages.check(node, seen.cas_version)]
 
     def _attempt_operations(
-        self, key: bytes, seen: Seen | None, pair: Pair | None, *, is_changed: bool
-    ) -> list[Operation]:
+        self, key: bytes, seen: VersionedKey | None, pair: KeyValue | None, *, is_changed: bool
+    ) -> list[ZooKeeperOperation]:
         """Return the operations for an attempt key, whose value is stored as the name of a child.
 
         Versions restart when a node is deleted and recreated, so one attempt could be mistaken for
         another. Names contain the transaction id and are never reused.
         """
-        parent = self._paths.where(key).node
+        parent = self._paths.locate(key).node
         old = None if seen is None else f"{parent}/{seen.pair.value.hex()}"
         if not is_changed or (pair and seen and pair.value == INLINE + seen.pair.value):
             return self._check_operations(parent, None) if old is None else [messages.check(old)]
@@ -229,53 +240,55 @@ class ZooKeeper(ChunkedStore):
         new = self._create(f"{parent}/{pair.value.removeprefix(INLINE).hex()}")
         return [self._create(parent), new] if old is None else [messages.delete(old), new]
 
-    async def _make_folders(self, keys: Iterable[bytes], seconds: float) -> None:
-        parents = {self._paths.where(key).folder for key in keys} - {""}
-        creates = [messages.container(parent, self._rights) for parent in sorted(parents)]
-        for error, _ in await self._ask_all(creates, seconds):
+    async def _create_containers(self, keys: Iterable[bytes], seconds: float) -> None:
+        parents = {self._paths.locate(key).container for key in keys} - {""}
+        creates = [messages.container(parent, self._acl) for parent in sorted(parents)]
+        for error, _ in await self._request_all(creates, seconds):
             self._check(error, messages.NODE_EXISTS)
 
     async def _write_part(self, name: str, value: bytes, seconds: float) -> None:
-        error, _ = await self._ask(self._create(f"{self._paths.root}/part/{name}", value), seconds)
+        error, _ = await self._request(
+            self._create(f"{self._paths.root}/part/{name}", value), seconds
+        )
         self._check(error, messages.NODE_EXISTS)
 
     async def _read_part(self, name: str, seconds: float) -> bytes:
         (node,) = await self._read([messages.get(f"{self._paths.root}/part/{name}")], seconds)
-        return node.data if isinstance(node, Node) else b""
+        return node.data if isinstance(node, Znode) else b""
 
     async def _list_parts(self, seconds: float) -> list[str]:
         (names,) = await self._read([messages.children(f"{self._paths.root}/part")], seconds)
         return sort_names(names)
 
     async def _delete_parts(self, names: Sequence[str], seconds: float) -> None:
-        for offset in range(0, len(names), _READS_MOST):
+        for offset in range(0, len(names), _MAX_READS):
             paths = (
-                f"{self._paths.root}/part/{name}" for name in names[offset : offset + _READS_MOST]
+                f"{self._paths.root}/part/{name}" for name in names[offset : offset + _MAX_READS]
             )
-            for error, _ in await self._ask_all([*map(messages.delete, paths)], seconds):
+            for error, _ in await self._request_all([*map(messages.delete, paths)], seconds):
                 self._check(error, messages.NO_NODE)
 
     # The connection.
 
-    async def _ask(self, operation: Operation, seconds: float) -> tuple[int, bytes]:
-        return (await self._ask_all([operation], seconds))[0]
+    async def _request(self, operation: ZooKeeperOperation, seconds: float) -> tuple[int, bytes]:
+        return (await self._request_all([operation], seconds))[0]
 
-    async def _ask_all(
-        self, operations: Sequence[Operation], seconds: float
+    async def _request_all(
+        self, operations: Sequence[ZooKeeperOperation], seconds: float
     ) -> list[tuple[int, bytes]]:
         """Pipeline requests, and disconnect from a server that does not respond in time."""
         if not operations:
             return []
-        connection = await self._connected(seconds)
+        connection = await self._ensure_connected(seconds)
         try:
-            return await _answered([*map(connection.send, operations)], seconds)
+            return await _wait_for_responses([*map(connection.send, operations)], seconds)
         except LogUnavailable:
             connection.close("gave no answer in time")
             raise
         finally:
-            self._known = max(self._known, connection.latest)
+            self._last_zxid = max(self._last_zxid, connection.last_zxid)
 
-    async def _connected(self, seconds: float) -> Connection:
+    async def _ensure_connected(self, seconds: float) -> ZooKeeperConnection:
         check_not_forked(self._process, "ZooKeeper's client")
         async with self._connecting:
             if not self._is_open:
@@ -285,8 +298,8 @@ class ZooKeeper(ChunkedStore):
                 self._servers.append(self._servers.pop(0))  # the next one, if this one fails
                 connect_seconds = seconds / len(self._servers)
                 try:
-                    self._connection = await Connection.open(
-                        server, self.place, self._known, connect_seconds
+                    self._connection = await ZooKeeperConnection.open(
+                        server, self.url, self._last_zxid, connect_seconds
                     )
                 except SessionRefused:
                     await self._check_not_restored(server, connect_seconds)
@@ -295,26 +308,26 @@ class ZooKeeper(ChunkedStore):
 
     async def _check_not_restored(self, server: str, seconds: float) -> None:
         """Raise `StoreRolledBack` if the server is behind this client even after a quorum write."""
-        last_zxid = self._known
+        last_zxid = self._last_zxid
         if not last_zxid:
             return
-        probe = await Connection.open(server, self.place, 0, seconds)
+        probe = await ZooKeeperConnection.open(server, self.url, 0, seconds)
         try:
-            barrier = probe.send(messages.together([messages.check("/")]))
-            ((error, _),) = await _answered([barrier], seconds)
+            barrier = probe.send(messages.multi([messages.check("/")]))
+            ((error, _),) = await _wait_for_responses([barrier], seconds)
         finally:
             probe.close()
-        if not error and 0 < probe.latest < last_zxid:
+        if not error and 0 < probe.last_zxid < last_zxid:
             raise StoreRolledBack(
-                f"{self.place} was restored from a backup while this process used it: its zxid "
-                f"fell from {last_zxid:#x} to {probe.latest:#x}"
+                f"{self.url} was restored from a backup while this process used it: its zxid "
+                f"fell from {last_zxid:#x} to {probe.last_zxid:#x}"
             )
 
     def _check(self, error: int, *expected: int) -> None:
         if error and error not in expected:
-            raise self._explain(error)
+            raise self._error_for_code(error)
 
-    def _explain(self, error: int) -> Exception:
+    def _error_for_code(self, error: int) -> Exception:
         """Return the exception for an error code of the server."""
         if error in (messages.NO_AUTH, messages.AUTH_FAILED):
             return ConfigurationError(
@@ -329,7 +342,7 @@ class ZooKeeper(ChunkedStore):
         return LogUnavailable(f"ZooKeeper answered with error {error}")
 
 
-async def _answered(
+async def _wait_for_responses(
     futures: Sequence[asyncio.Future[tuple[int, bytes]]], seconds: float
 ) -> list[tuple[int, bytes]]:
     _, pending = await asyncio.wait(futures, timeout=max(seconds, 0.001))

@@ -12,56 +12,64 @@ from string import hexdigits
 from typing import NamedTuple
 
 from syncpoint.coordinator.stores.ranges import SMALL_TABLE, choose_batch
-from syncpoint.coordinator.stores.snapshot import Range
+from syncpoint.coordinator.stores.snapshot import KeyRange
 from syncpoint.coordinator.zookeeper import messages
-from syncpoint.coordinator.zookeeper.messages import Node, Operation
-from syncpoint.coordinator.zookeeper.paths import CLAIMS, FOLDER_DIGITS, NO_FOLDER, TABLES, Paths
+from syncpoint.coordinator.zookeeper.messages import Znode, ZooKeeperOperation
+from syncpoint.coordinator.zookeeper.paths import (
+    BUCKET_DIGITS,
+    CLAIMS,
+    NO_BUCKET,
+    TABLES,
+    ZnodePaths,
+)
 
-Response = Node | list[str] | None
-Read = Callable[[Sequence[Operation], float], Awaitable[list[Response]]]
+ReadResponse = Znode | list[str] | None
+ReadFunction = Callable[[Sequence[ZooKeeperOperation], float], Awaitable[list[ReadResponse]]]
 
 _MAX_BATCH = 500
 _PROBES = (range(-4, 12), range(12, 500))
 """Offsets from the newest cached bucket at which new buckets are probed, in two rounds."""
 
 
-class _Folders(NamedTuple):
+class _Buckets(NamedTuple):
     """The sorted buckets of a table as of its `stat`, and possibly some that were deleted."""
 
     names: list[str]
-    stat: Node
+    stat: Znode
 
 
-class Lister:
+class RangeLister:
     """Finds the keys of ranges, at a cost that does not depend on the size of the table.
 
     Tables without buckets are the exception: they are listed whole.
     """
 
-    def __init__(self, paths: Paths, read: Read) -> None:
+    def __init__(self, paths: ZnodePaths, read: ReadFunction) -> None:
         self._paths = paths
         self._read = read
-        self._folders: dict[str, _Folders] = {}
+        self._buckets: dict[str, _Buckets] = {}
 
-    async def list_ranges(self, limits: Mapping[Range, int], seconds: float) -> set[bytes]:
+    async def list_ranges(self, limits: Mapping[KeyRange, int], seconds: float) -> set[bytes]:
         """Return the keys of each range: all, or as many as its limit and one more."""
-        nodes = {key_range: self._paths.find_folder(*key_range) for key_range in limits}
+        nodes = {key_range: self._paths.find_parent(*key_range) for key_range in limits}
         listings: dict[str, list[str]] = {}
         await self._fetch(filter(None, nodes.values()), listings, seconds)
         keys: set[bytes] = set()
         for key_range, limit in limits.items():
             if (node := nodes[key_range]) is not None:
                 keys.update(self.select(key_range, limit, node, listings[node]))
-            elif table := self._paths.table_of(key_range[0]):
+            elif table := self._paths.table_for_range(key_range[0]):
                 keys.update(await self._walk(table, key_range, limit, listings, seconds))
             else:
                 keys.update(await self._list_root(seconds))
         return keys
 
-    def select(self, key_range: Range, limit: int, node: str, names: Sequence[str]) -> list[bytes]:
+    def select(
+        self, key_range: KeyRange, limit: int, node: str, names: Sequence[str]
+    ) -> list[bytes]:
         """Return the keys of a range among the sorted children of a node."""
         table, _, bucket = node.removeprefix(f"{self._paths.root}/").partition("/")
-        prefix = "" if bucket == NO_FOLDER else bucket
+        prefix = "" if bucket == NO_BUCKET else bucket
         first, end = (
             bisect_left(names, bound, key=lambda leaf: prefix + leaf)
             for bound in self._paths.bounds(*key_range)
@@ -87,7 +95,7 @@ class Lister:
     async def _walk(
         self,
         table: str,
-        key_range: Range,
+        key_range: KeyRange,
         limit: int,
         listings: dict[str, list[str]],
         seconds: float,
@@ -97,11 +105,11 @@ class Lister:
         low, high = self._paths.bounds(*key_range)
         cached, unfiled = None, []
         if table == CLAIMS:
-            await self._fetch([table_path, node := f"{table_path}/{NO_FOLDER}"], listings, seconds)
+            await self._fetch([table_path, node := f"{table_path}/{NO_BUCKET}"], listings, seconds)
             unfiled = self.select(key_range, limit, node, listings[node])
-            buckets = [name for name in listings[table_path] if name != NO_FOLDER]
+            buckets = [name for name in listings[table_path] if name != NO_BUCKET]
         else:
-            cached = await self._list_folders(table, seconds)
+            cached = await self._list_buckets(table, seconds)
             buckets = cached.names if cached else []
         first = index = bisect_left(buckets, True, key=lambda name: name >= low[: len(name)])
         end = bisect_right(buckets, high)
@@ -114,36 +122,36 @@ class Lister:
             for node in nodes:
                 keys += self.select(key_range, limit, node, listings[node])
             index += len(nodes)
-        if cached and deleted and self._folders.get(table) is cached:
+        if cached and deleted and self._buckets.get(table) is cached:
             remaining = [
                 name for name in buckets[first:index] if f"{table_path}/{name}" not in deleted
             ]
-            self._folders[table] = _Folders(
+            self._buckets[table] = _Buckets(
                 buckets[:first] + remaining + buckets[index:], cached.stat
             )
         return sorted(keys + unfiled)[: limit + 1 if limit else None]
 
-    async def _list_folders(self, table: str, seconds: float) -> _Folders | None:
+    async def _list_buckets(self, table: str, seconds: float) -> _Buckets | None:
         """Return the current buckets of a table, from the cache if that can be completed."""
         table_path = f"{self._paths.root}/{table}"
-        buckets, current = self._folders.get(table), None
+        buckets, current = self._buckets.get(table), None
         if buckets is not None and len(buckets.names) > SMALL_TABLE:
             current = await self._complete(table, buckets, seconds)
         if current is None:
             stat, names = await self._read(
                 [messages.get(table_path), messages.children(table_path)], seconds
             )
-            if not isinstance(stat, Node):
+            if not isinstance(stat, Znode):
                 return None
-            current = _Folders(sort_names(names), stat)
-        self._folders[table] = current
+            current = _Buckets(sort_names(names), stat)
+        self._buckets[table] = current
         return current
 
-    async def _complete(self, table: str, cached: _Folders, seconds: float) -> _Folders | None:
+    async def _complete(self, table: str, cached: _Buckets, seconds: float) -> _Buckets | None:
         """Add the buckets created since `cached`; return None unless all of them were found."""
         table_path = f"{self._paths.root}/{table}"
         (stat,) = await self._read([messages.get(table_path)], seconds)
-        if not isinstance(stat, Node) or stat.created != cached.stat.created:
+        if not isinstance(stat, Znode) or stat.created != cached.stat.created:
             return None
         if stat.children_changed == cached.stat.children_changed:
             return cached
@@ -156,22 +164,22 @@ class Lister:
         for offsets in _PROBES:
             if len(new) >= expected:
                 break
-            names = [f"{newest + offset:0{FOLDER_DIGITS[table]}x}" for offset in offsets]
+            names = [f"{newest + offset:0{BUCKET_DIGITS[table]}x}" for offset in offsets]
             nodes = await self._read(
                 [messages.get(f"{table_path}/{name}") for name in names], seconds
             )
             new += [
                 name
                 for name, node in zip(names, nodes, strict=True)
-                if isinstance(node, Node)
+                if isinstance(node, Znode)
                 and cached.stat.children_changed < node.created <= stat.children_changed
             ]
         if len(new) != expected:
             return None
         keep = bisect_left(cached.names, min(new)) if new else len(cached.names)
-        return _Folders(cached.names[:keep] + sorted({*cached.names[keep:], *new}), stat)
+        return _Buckets(cached.names[:keep] + sorted({*cached.names[keep:], *new}), stat)
 
 
-def sort_names(response: Response) -> list[str]:
+def sort_names(response: ReadResponse) -> list[str]:
     """Return the sorted children in a response; none if the node does not exist."""
     return sorted(response) if isinstance(response, list) else []

@@ -22,7 +22,7 @@ _ERROR = -1
 _CONTAINER_FLAG = 4
 _ALL, _READ_AND_CREATE = 31, 5
 _STAT = struct.Struct(">qqqqiiiqiiq")
-_HEAD = struct.Struct(">i?i")
+_MULTI_HEADER = struct.Struct(">i?i")
 
 
 class ReadFailed(Exception):
@@ -33,14 +33,14 @@ class ReadFailed(Exception):
         self.code = code
 
 
-class Operation(NamedTuple):
+class ZooKeeperOperation(NamedTuple):
     """A request, or one of several in a multi."""
 
     kind: int
     body: bytes
 
 
-class Node(NamedTuple):
+class Znode(NamedTuple):
     """The data and stat of a znode."""
 
     data: bytes
@@ -54,126 +54,140 @@ class Node(NamedTuple):
     """The zxid of the last creation or deletion of a child."""
 
 
-def text(value: bytes) -> bytes:
+def encode_buffer(value: bytes) -> bytes:
     """Prefix bytes with their length."""
     return struct.pack(">i", len(value)) + value
 
 
-ANYBODY = struct.pack(">ii", 1, _ALL) + text(b"world") + text(b"anyone")
-CREATOR = struct.pack(">ii", 1, _ALL) + text(b"auth") + text(b"")
+OPEN_ACL = struct.pack(">ii", 1, _ALL) + encode_buffer(b"world") + encode_buffer(b"anyone")
+CREATOR_ACL = struct.pack(">ii", 1, _ALL) + encode_buffer(b"auth") + encode_buffer(b"")
 """Access for the authenticated user only."""
-SHARED_PARENT = (
-    struct.pack(">i", 2) + CREATOR[4:] + struct.pack(">i", _READ_AND_CREATE) + ANYBODY[8:]
+SHARED_PARENT_ACL = (
+    struct.pack(">i", 2) + CREATOR_ACL[4:] + struct.pack(">i", _READ_AND_CREATE) + OPEN_ACL[8:]
 )
 """All rights for the creator. Other users may list the children and add their own."""
 
 
 def connect(last_zxid: int, milliseconds: int) -> bytes:
     """Encode the request for a new session, from a client that has seen up to `last_zxid`."""
-    return text(struct.pack(">iqiq", 0, last_zxid, milliseconds, 0) + text(bytes(16)) + b"\0")
+    return encode_buffer(
+        struct.pack(">iqiq", 0, last_zxid, milliseconds, 0) + encode_buffer(bytes(16)) + b"\0"
+    )
 
 
-def request(xid: int, operation: Operation) -> bytes:
-    return text(struct.pack(">ii", xid, operation.kind) + operation.body)
+def request(xid: int, operation: ZooKeeperOperation) -> bytes:
+    return encode_buffer(struct.pack(">ii", xid, operation.kind) + operation.body)
 
 
 def ping() -> bytes:
-    return request(PING_XID, Operation(_PING, b""))
+    return request(PING_XID, ZooKeeperOperation(_PING, b""))
 
 
 def log_in(user: str, password: str) -> bytes:
-    body = struct.pack(">i", 0) + text(b"digest") + text(f"{user}:{password}".encode())
-    return request(AUTH_XID, Operation(_AUTH, body))
+    body = (
+        struct.pack(">i", 0)
+        + encode_buffer(b"digest")
+        + encode_buffer(f"{user}:{password}".encode())
+    )
+    return request(AUTH_XID, ZooKeeperOperation(_AUTH, body))
 
 
-def create(path: str, value: bytes, acl: bytes) -> Operation:
-    return Operation(_CREATE, text(path.encode()) + text(value) + acl + struct.pack(">i", 0))
+def create(path: str, value: bytes, acl: bytes) -> ZooKeeperOperation:
+    return ZooKeeperOperation(
+        _CREATE, encode_buffer(path.encode()) + encode_buffer(value) + acl + struct.pack(">i", 0)
+    )
 
 
-def container(path: str, acl: bytes) -> Operation:
+def container(path: str, acl: bytes) -> ZooKeeperOperation:
     """Create a container node, which the server deletes when its last child is deleted."""
     flags = struct.pack(">i", _CONTAINER_FLAG)
-    return Operation(_CONTAINER, text(path.encode()) + text(b"") + acl + flags)
+    return ZooKeeperOperation(
+        _CONTAINER, encode_buffer(path.encode()) + encode_buffer(b"") + acl + flags
+    )
 
 
-def get_acl(path: str) -> Operation:
-    return Operation(_GET_ACL, text(path.encode()))
+def get_acl(path: str) -> ZooKeeperOperation:
+    return ZooKeeperOperation(_GET_ACL, encode_buffer(path.encode()))
 
 
 def is_shared(response: bytes) -> bool:
     """Return whether the ACL in a response lets any client list and create children."""
     offset, granted = 4, 0
-    for _ in range(_size(response, 0)):
-        permissions, start = _size(response, offset), offset + 4
-        offset = start + 4 + _size(response, start)
-        offset += 4 + _size(response, offset)
-        if response[start:offset] == ANYBODY[8:]:
+    for _ in range(_read_int(response, 0)):
+        permissions, start = _read_int(response, offset), offset + 4
+        offset = start + 4 + _read_int(response, start)
+        offset += 4 + _read_int(response, offset)
+        if response[start:offset] == OPEN_ACL[8:]:
             granted |= permissions
     return granted & _READ_AND_CREATE == _READ_AND_CREATE
 
 
-def delete(path: str, version: int = -1) -> Operation:
-    return Operation(_DELETE, text(path.encode()) + struct.pack(">i", version))
+def delete(path: str, version: int = -1) -> ZooKeeperOperation:
+    return ZooKeeperOperation(_DELETE, encode_buffer(path.encode()) + struct.pack(">i", version))
 
 
-def put(path: str, value: bytes, version: int) -> Operation:
-    return Operation(_SET, text(path.encode()) + text(value) + struct.pack(">i", version))
+def put(path: str, value: bytes, version: int) -> ZooKeeperOperation:
+    return ZooKeeperOperation(
+        _SET, encode_buffer(path.encode()) + encode_buffer(value) + struct.pack(">i", version)
+    )
 
 
-def check(path: str, version: int = -1) -> Operation:
-    return Operation(_CHECK, text(path.encode()) + struct.pack(">i", version))
+def check(path: str, version: int = -1) -> ZooKeeperOperation:
+    return ZooKeeperOperation(_CHECK, encode_buffer(path.encode()) + struct.pack(">i", version))
 
 
-def get(path: str) -> Operation:
-    return Operation(_GET, text(path.encode()) + b"\0")
+def get(path: str) -> ZooKeeperOperation:
+    return ZooKeeperOperation(_GET, encode_buffer(path.encode()) + b"\0")
 
 
-def children(path: str) -> Operation:
-    return Operation(_CHILDREN, text(path.encode()) + b"\0")
+def children(path: str) -> ZooKeeperOperation:
+    return ZooKeeperOperation(_CHILDREN, encode_buffer(path.encode()) + b"\0")
 
 
-def together(operations: Sequence[Operation], *, reads: bool = False) -> Operation:
+def multi(operations: Sequence[ZooKeeperOperation], *, reads: bool = False) -> ZooKeeperOperation:
     """Combine operations into an atomic multi, or reads into a multiRead from one snapshot."""
-    parts = [_HEAD.pack(operation.kind, False, -1) + operation.body for operation in operations]
-    body = b"".join((*parts, _HEAD.pack(-1, True, -1)))
-    return Operation(_MULTI_READ if reads else _MULTI, body)
+    parts = [
+        _MULTI_HEADER.pack(operation.kind, False, -1) + operation.body for operation in operations
+    ]
+    body = b"".join((*parts, _MULTI_HEADER.pack(-1, True, -1)))
+    return ZooKeeperOperation(_MULTI_READ if reads else _MULTI, body)
 
 
-def errors(response: bytes) -> Iterator[int]:
+def decode_multi_errors(response: bytes) -> Iterator[int]:
     """Yield the error code of each operation of a multi; 0 for those before the first failure."""
     offset = 0
     while True:
-        kind, is_last, error = _HEAD.unpack_from(response, offset)
-        offset += _HEAD.size
+        kind, is_last, error = _MULTI_HEADER.unpack_from(response, offset)
+        offset += _MULTI_HEADER.size
         if is_last:
             return
         yield error if kind == _ERROR else 0
         if kind == _ERROR:
             offset += 4
         elif kind in (_CREATE, _CONTAINER):
-            offset += 4 + _size(response, offset)
+            offset += 4 + _read_int(response, offset)
         elif kind == _SET:
             offset += _STAT.size
 
 
-def found(response: bytes) -> Iterator[Node | list[str] | None]:
+def decode_multi_read(response: bytes) -> Iterator[Znode | list[str] | None]:
     """Yield the result of each read of a multiRead; None for a missing node.
 
     Raises `ReadFailed` for any other error.
     """
     offset = 0
     while True:
-        kind, is_last, _ = _HEAD.unpack_from(response, offset)
-        offset += _HEAD.size
+        kind, is_last, _ = _MULTI_HEADER.unpack_from(response, offset)
+        offset += _MULTI_HEADER.size
         if is_last:
             return
         if kind == _ERROR:
-            if (code := _size(response, offset)) != NO_NODE:
+            if (code := _read_int(response, offset)) != NO_NODE:
                 raise ReadFailed(code)
             offset += 4
             yield None
         elif kind == _GET:
-            size = max(_size(response, offset), 0)
+            size = max(_read_int(response, offset), 0)
             data = response[offset + 4 : offset + 4 + size]
             offset += 4 + size
             created, modified, _, _, version, changes, *_, count, zxid = _STAT.unpack_from(
@@ -181,23 +195,23 @@ def found(response: bytes) -> Iterator[Node | list[str] | None]:
             )
             offset += _STAT.size
             # The stat counts creations and deletions together.
-            yield Node(data, created, modified, version, count, (changes + count) // 2, zxid)
+            yield Znode(data, created, modified, version, count, (changes + count) // 2, zxid)
         else:
-            names, offset = _names(response, offset)
+            names, offset = _decode_names(response, offset)
             yield names
 
 
-def _names(response: bytes, offset: int) -> tuple[list[str], int]:
-    count = _size(response, offset)
+def _decode_names(response: bytes, offset: int) -> tuple[list[str], int]:
+    count = _read_int(response, offset)
     offset += 4
     names = []
     for _ in range(count):
-        size = _size(response, offset)
+        size = _read_int(response, offset)
         names.append(response[offset + 4 : offset + 4 + size].decode())
         offset += 4 + size
     return names, offset
 
 
-def _size(response: bytes, offset: int) -> int:
+def _read_int(response: bytes, offset: int) -> int:
     size: int = struct.unpack_from(">i", response, offset)[0]
     return size

@@ -9,54 +9,64 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-_OF_IDS = ("record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting")
-FOLDER_DIGITS = {**dict.fromkeys(_OF_IDS, 9), "ending": 11, "gone": 11}
+_ID_TABLES = (
+    "record",
+    "left",
+    "claimed",
+    "attempted",
+    "run",
+    "entry",
+    "going",
+    "ended",
+    "awaiting",
+)
+BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
 """Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
 ATTEMPTS, CLAIMS = "attempt", "claim"
 TABLES = (
-    *FOLDER_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",
+    *BUCKET_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",
     "member", "part",
 )  # fmt: skip
 _HOLDERS = "holder"
 """Created on first use: release 0.2.0 refuses to start a log under a prefix that has this node."""
-NO_FOLDER = "-"
+NO_BUCKET = "-"
 
 
-class Where(NamedTuple):
+class ZnodeLocation(NamedTuple):
     """The path of a znode, and of the parent to create first; empty if the parent always exists."""
 
     node: str
-    folder: str = ""
+    container: str = ""
 
 
-class Paths:
+class ZnodePaths:
     """Converts the keys below one log prefix to znode paths and back."""
 
     def __init__(self, prefix: str) -> None:
         self.root = f"/{prefix}"
         self._start = f"{prefix}/".encode()
 
-    def where(self, key: bytes) -> Where:
+    def locate(self, key: bytes) -> ZnodeLocation:
         """Return the location of a key's znode."""
         table, slash, name = self._split(key)
         if not slash:
-            return Where(f"{self.root}/{table}")
-        bucket, leaf = _placed(table, name)
+            return ZnodeLocation(f"{self.root}/{table}")
+        bucket, leaf = _split_bucket(table, name)
         table_path = f"{self.root}/{table}"
         if table == _HOLDERS:
-            return Where(f"{table_path}/{leaf}", table_path)
+            return ZnodeLocation(f"{table_path}/{leaf}", table_path)
         return (
-            Where(f"{table_path}/{bucket}/{leaf}", f"{table_path}/{bucket}")
+            ZnodeLocation(f"{table_path}/{bucket}/{leaf}", f"{table_path}/{bucket}")
             if bucket
-            else Where(f"{table_path}/{leaf}")
+            else ZnodeLocation(f"{table_path}/{leaf}")
         )
 
     def key(self, table: str, bucket: str, leaf: str) -> bytes:
         """Return the key of a listed znode."""
-        digits = leaf if bucket == NO_FOLDER else bucket + leaf
+        digits = leaf if bucket == NO_BUCKET else bucket + leaf
         return self._start + table.encode() + b"/" + bytes.fromhex(digits)
 
-    def table_of(self, start: bytes) -> str:
+    def table_for_range(self, start: bytes) -> str:
         """Return the table of the range that begins at `start`; empty if it spans all tables."""
         table, slash, _ = self._split(start)
         return table if slash else ""
@@ -67,11 +77,11 @@ class Paths:
         end_table, _, high = self._split(end)
         return low.hex(), high.hex() if end_table == table else "~"
 
-    def find_folder(self, start: bytes, end: bytes) -> str | None:
+    def find_parent(self, start: bytes, end: bytes) -> str | None:
         """Return the node whose children include a whole range, or None if there are several."""
-        table = self.table_of(start)
+        table = self.table_for_range(start)
         table_path, (low, high) = f"{self.root}/{table}", self.bounds(start, end)
-        if size := FOLDER_DIGITS.get(table):
+        if size := BUCKET_DIGITS.get(table):
             is_single_bucket = len(low) >= size and low[:size] == high[:size]
             return f"{table_path}/{low[:size]}" if is_single_bucket else None
         if table == CLAIMS:
@@ -86,12 +96,12 @@ class Paths:
         return table.decode(errors="replace"), slash, name
 
 
-def _placed(table: str, name: bytes) -> tuple[str, str]:
+def _split_bucket(table: str, name: bytes) -> tuple[str, str]:
     """Return the bucket of a key's name, and the name of its znode within that bucket."""
     digits = name.hex()
-    if size := FOLDER_DIGITS.get(table):
+    if size := BUCKET_DIGITS.get(table):
         return digits[:size], digits[size:]
     if table == CLAIMS:
         before, slash, after = name.partition(b"/")
-        return ((before + slash).hex(), after.hex()) if slash and after else (NO_FOLDER, digits)
+        return ((before + slash).hex(), after.hex()) if slash and after else (NO_BUCKET, digits)
     return "", digits

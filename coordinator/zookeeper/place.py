@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.stores.place import Place
+from syncpoint.coordinator.stores.place import StoreURL
 
 
-class ZooKeeperPlace(Place, frozen=True):
+class ZooKeeperURL(StoreURL, frozen=True):
     """`zookeeper://user:password@a:2181,b:2181/prefix`; `zookeepers://` with TLS."""
 
     store: ClassVar[str] = "ZooKeeper"
@@ -16,8 +16,8 @@ class ZooKeeperPlace(Place, frozen=True):
     port: ClassVar[int] = 2181
 
     @classmethod
-    def _prefix(cls, path: str) -> str:
-        prefix = super()._prefix(path.strip())
+    def _parse_prefix(cls, path: str) -> str:
+        prefix = super()._parse_prefix(path.strip())
         segments = prefix.split("/")
         if (
             {"", ".", ".."} & set(segments)

@@ -7,17 +7,17 @@ import re
 
 import msgspec
 
-from syncpoint.coordinator.stores.place import host_and_port
+from syncpoint.coordinator.stores.place import split_endpoint
 from syncpoint.coordinator.stores.security import tls_context
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 
 _VERSION = re.compile(r"^Zookeeper version: (\d+)\.(\d+)[.\d]*", re.MULTILINE)
 _MODE = re.compile(r"^Mode: (.+?)\s*$", re.MULTILINE)
 _NODES = re.compile(r"^Node count: (\d+)", re.MULTILINE)
-_ANSWER_BYTES_MOST = 65536
+_MAX_RESPONSE_BYTES = 65536
 
 
-class ServerStatus(msgspec.Struct, frozen=True):
+class ZooKeeperStatus(msgspec.Struct, frozen=True):
     """A server's status. `mode` is leader, follower, observer, standalone or read-only."""
 
     version: tuple[int, int]
@@ -25,25 +25,25 @@ class ServerStatus(msgspec.Struct, frozen=True):
     nodes: int
 
 
-def status_of(response: str) -> ServerStatus | None:
+def parse_status(response: str) -> ZooKeeperStatus | None:
     """Parse a `srvr` response; return None if the server is not serving or denies the command."""
     version, mode, nodes = (pattern.search(response) for pattern in (_VERSION, _MODE, _NODES))
     if version is None or mode is None:
         return None
     count = int(nodes[1]) if nodes else 0
-    return ServerStatus((int(version[1]), int(version[2])), mode[1], count)
+    return ZooKeeperStatus((int(version[1]), int(version[2])), mode[1], count)
 
 
-async def ask_status(endpoint: str, url: ZooKeeperPlace, seconds: float) -> ServerStatus | None:
+async def query_status(endpoint: str, url: ZooKeeperURL, seconds: float) -> ZooKeeperStatus | None:
     """Send `srvr` to a server. Raises `OSError` or `TimeoutError` if it is unreachable."""
-    host, port = host_and_port(endpoint)
+    host, port = split_endpoint(endpoint)
     async with asyncio.timeout(seconds):
         reader, writer = await asyncio.open_connection(host, port, ssl=tls_context(url))
         try:
             writer.write(b"srvr")
             response = b""
-            while len(response) < _ANSWER_BYTES_MOST and (chunk := await reader.read(4096)):
+            while len(response) < _MAX_RESPONSE_BYTES and (chunk := await reader.read(4096)):
                 response += chunk
         finally:
             writer.close()
-    return status_of(response.decode(errors="replace"))
+    return parse_status(response.decode(errors="replace"))

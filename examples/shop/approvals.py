@@ -12,7 +12,7 @@ from fastapi import Request
 from fastapi.responses import JSONResponse
 from orders import Order, app, coordinator, place
 
-from syncpoint import AnotherRequest, NoSuchSaga, SagaEnded, Sagas
+from syncpoint import IdempotencyKeyConflict, NoSuchSaga, SagaEnded, Sagas
 
 WEEK = 7 * 24 * 3600
 
@@ -65,6 +65,6 @@ async def approve(order: str, approval: Approval) -> dict[str, str]:
 
 @app.exception_handler(NoSuchSaga)
 @app.exception_handler(SagaEnded)
-@app.exception_handler(AnotherRequest)
+@app.exception_handler(IdempotencyKeyConflict)
 async def tell(request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"error": str(error)}, 404 if isinstance(error, NoSuchSaga) else 409)

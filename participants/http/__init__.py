@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import needed
+from syncpoint.coordinator.extras import requires_extra
 
-with needed("http"):
+with requires_extra("http"):
     from syncpoint.participants.http.asgi import TransactionMiddleware
     from syncpoint.participants.http.participant import Services
     from syncpoint.participants.http.wsgi import WSGITransactionMiddleware

@@ -9,13 +9,13 @@ from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
-from syncpoint.coordinator.transaction.called import CalledTransaction
-from syncpoint.coordinator.transaction.context import enter, leave
+from syncpoint.coordinator.transaction.called import CalleeTransaction
+from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.participants.http.called import (
-    ANSWER_BYTES_MOST,
-    TOO_LONG,
-    CalledService,
-    CallRefused,
+    MAX_RESPONSE_BYTES,
+    RESPONSE_TOO_LONG,
+    CallHandler,
+    CallRejected,
 )
 from syncpoint.participants.http.fencing import FENCE_HEADER
 from syncpoint.participants.http.messages import (
@@ -56,48 +56,50 @@ class TransactionMiddleware:
 
     def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
         self._app = app
-        self._called = CalledService(coordinator, secret)
+        self._handler = CallHandler(coordinator, secret)
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
         elif scope["method"] == "POST" and scope["path"].endswith(SECOND_PHASE_PATH):
-            await self._second_phase(_header(scope, _CALL) is not None, receive, send)
-        elif not await self._is_let_in(_header(scope, _FENCE), send):
+            await self._second_phase(_get_header(scope, _CALL) is not None, receive, send)
+        elif not await self._check_fences(_get_header(scope, _FENCE), send):
             return
-        elif (header := _header(scope, _CALL)) is None:
+        elif (header := _get_header(scope, _CALL)) is None:
             await self._app(scope, receive, send)
         else:
-            await self._call(header, scope, receive, send)
+            await self._run_in_transaction(header, scope, receive, send)
 
-    async def _is_let_in(self, fence: str | None, send: Send) -> bool:
+    async def _check_fences(self, fence: str | None, send: Send) -> bool:
         """Reject a caller that has lost its lock. Returns whether the request may proceed."""
         try:
-            await self._called.refuse_former_holder(fence)
-        except CallRefused as rejected:
-            await _refuse(send, rejected)
+            await self._handler.check_fences(fence)
+        except CallRejected as rejected:
+            await _send_rejection(send, rejected)
             return False
         return True
 
-    async def _call(self, header: str, scope: Any, receive: Receive, send: Send) -> None:
+    async def _run_in_transaction(
+        self, header: str, scope: Any, receive: Receive, send: Send
+    ) -> None:
         try:
-            transaction, call = self._called.begin(header, _header(scope, b"traceparent"))
-        except CallRefused as rejected:
-            await _refuse(send, rejected)
+            transaction, call = self._handler.begin(header, _get_header(scope, b"traceparent"))
+        except CallRejected as rejected:
+            await _send_rejection(send, rejected)
             return
-        response = _WaitingAnswer(self._called, transaction, call, send)
-        token = enter(transaction)
+        response = _BufferedASGIResponse(self._handler, transaction, call, send)
+        token = set_current(transaction)
         try:
             async with asyncio.timeout_at(transaction.deadline) as response.timer:
                 await self._app(scope, receive, response.send)
-            if not response.has_left:
+            if not response.is_released:
                 raise ConfigurationError("the application returned without a complete response")
         except BaseException as error:
-            if not response.has_left:
+            if not response.is_released:
                 await response.fail(error)
             raise
         finally:
-            leave(token)
+            reset_current(token)
 
     async def _second_phase(self, has_call_header: bool, receive: Receive, send: Send) -> None:
         body = b""
@@ -109,25 +111,25 @@ class TransactionMiddleware:
             if not message.get("more_body", False):
                 break
         try:
-            text = await self._called.second_phase(body, carried=has_call_header)
-        except CallRefused as rejected:
-            await _refuse(send, rejected)
+            text = await self._handler.second_phase(body, has_call_header=has_call_header)
+        except CallRejected as rejected:
+            await _send_rejection(send, rejected)
             return
         headers = [(b"content-type", b"text/plain"), (_VOTES, PROBE.encode())]
-        await _send(send, 200, headers, text.encode())
+        await _send_response(send, 200, headers, text.encode())
 
 
-class _WaitingAnswer:
+class _BufferedASGIResponse:
     """Buffers a response until the request's work is prepared."""
 
     def __init__(
-        self, handler: CalledService, transaction: CalledTransaction, call: str, send: Send
+        self, handler: CallHandler, transaction: CalleeTransaction, call: str, send: Send
     ) -> None:
-        self.has_left = False
+        self.is_released = False
         self.timer: asyncio.Timeout | None = None
         """The handler's deadline. It does not apply to background work after the response."""
         self._is_ended = False
-        self._called = handler
+        self._handler = handler
         self._transaction = transaction
         self._call = call
         self._send = send
@@ -136,22 +138,22 @@ class _WaitingAnswer:
         self._length = 0
 
     async def send(self, message: Message) -> None:
-        if self.has_left:
+        if self.is_released:
             await self._send(message)
         elif message["type"] == "http.response.start":
             self._start = message
         elif message["type"] == "http.response.body":
             self._body.append(message.get("body", b""))
             self._length += len(self._body[-1])
-            if self._length > ANSWER_BYTES_MOST:
-                raise ConfigurationError(TOO_LONG)
+            if self._length > MAX_RESPONSE_BYTES:
+                raise ConfigurationError(RESPONSE_TOO_LONG)
             if not message.get("more_body", False):
-                await self._leave()
+                await self._vote_and_send()
         else:
             await self._send(message)
 
-    async def _leave(self) -> None:
-        error = await self._flush()
+    async def _vote_and_send(self) -> None:
+        error = await self._run_before_commit()
         status = self._start["status"]
         self._is_ended = True
         votes = await self._end(status, error)
@@ -164,7 +166,7 @@ class _WaitingAnswer:
         await self._send({**self._start, "headers": headers})
         await self._send({"type": "http.response.body", "body": b"".join(self._body)})
 
-    async def _flush(self) -> BaseException | None:
+    async def _run_before_commit(self) -> BaseException | None:
         """Run the before-commit hooks, which flush ORM sessions, and return any exception."""
         transaction = self._transaction
         if transaction.is_doomed or transaction.is_over:
@@ -191,8 +193,8 @@ class _WaitingAnswer:
         """End the call and return the votes. After-end hooks run as for any other transaction."""
         transaction = self._transaction
         try:
-            votes = await self._called.end(self._call, status, error)
-            self.has_left = True
+            votes = await self._handler.end(self._call, status, error)
+            self.is_released = True
         finally:
             if transaction.blocking:
                 after_end = transaction.hooks.run_after_end_blocking
@@ -206,25 +208,27 @@ class _WaitingAnswer:
             (b"content-type", b"application/json"),
             (_VOTES, votes.encode()),
         ]
-        await _send(self._send, 500, headers, b'{"error": "internal error"}')
+        await _send_response(self._send, 500, headers, b'{"error": "internal error"}')
 
 
-def _header(scope: Any, name: bytes) -> str | None:
+def _get_header(scope: Any, name: bytes) -> str | None:
     values = (value for key, value in scope["headers"] if key.lower() == name)
     value: bytes | None = next(values, None)
     return None if value is None else value.decode("latin-1")
 
 
-async def _refuse(send: Send, rejected: CallRefused) -> None:
+async def _send_rejection(send: Send, rejected: CallRejected) -> None:
     reason = str(rejected)
     headers = [
         (b"content-type", b"application/json"),
         (REFUSED_HEADER.lower().encode(), reason.encode("ascii", "replace")),
     ]
-    await _send(send, rejected.status, headers, json.dumps({"error": reason}).encode())
+    await _send_response(send, rejected.status, headers, json.dumps({"error": reason}).encode())
 
 
-async def _send(send: Send, status: int, headers: list[tuple[bytes, bytes]], body: bytes) -> None:
+async def _send_response(
+    send: Send, status: int, headers: list[tuple[bytes, bytes]], body: bytes
+) -> None:
     headers = [*headers, (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

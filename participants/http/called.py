@@ -8,12 +8,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import Engine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
-    Ending,
+    BranchOutcome,
     LogId,
     TransactionId,
     id_time_ms,
@@ -22,42 +22,42 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.logs import log_event, log_transaction
-from syncpoint.coordinator.transaction.called import CalledTransaction, Votes
-from syncpoint.coordinator.transaction.decorator import another_attempt_may_help, causes
-from syncpoint.participants.http.fencing import FENCE_HEADER, lost_lock, read_fences
-from syncpoint.participants.http.lately import Lately
+from syncpoint.coordinator.transaction.called import CalleeTransaction, CalleeVotes
+from syncpoint.coordinator.transaction.decorator import is_retryable, walk_causes
+from syncpoint.participants.http.fencing import FENCE_HEADER, find_lost_lock, parse_fences
+from syncpoint.participants.http.lately import ExpiringMap
 from syncpoint.participants.http.messages import (
-    Answer,
-    Call,
-    Ended,
-    Forged,
-    MessageRefused,
-    Prepared,
-    Seal,
-    SecondPhase,
+    CallMessage,
+    InvalidMessage,
+    InvalidSignature,
+    MessageSigner,
+    SecondPhaseRequest,
+    SecondPhaseResponse,
+    VotesMessage,
+    WireBranch,
 )
 
 logger = logging.getLogger("syncpoint.http")
 
-REASON_LENGTH_MOST = 500
-ANSWER_BYTES_MOST = 4 * 1024 * 1024
+MAX_REASON_LENGTH = 500
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 """The votes are sent in a response header, so the body is buffered until they are known."""
 
-TOO_LONG = (
-    f"the response to a call within a transaction is longer than {ANSWER_BYTES_MOST} bytes, and "
+RESPONSE_TOO_LONG = (
+    f"the response to a call within a transaction is longer than {MAX_RESPONSE_BYTES} bytes, and "
     "must be buffered until the votes are sent: make it shorter, or stream it outside the "
     "transaction"
 )
 
 
-MAY_HOLD_IT_ITSELF = (
+SELF_DEADLOCK_HINT = (
     ". The transaction itself may hold that lock, in another call: calls do not see each other's "
     "work, so let one call do all the work on a row, also where the called service calls back"
 )
 _LOCK_NOT_AVAILABLE = "55P03"  # SQLSTATE of a lock timeout
 
 
-class CallRefused(Exception):
+class CallRejected(Exception):
     """A request was rejected before any work was done. `status` is the HTTP status code."""
 
     def __init__(self, status: int, reason: str) -> None:
@@ -65,7 +65,7 @@ class CallRefused(Exception):
         self.status = status
 
 
-class CalledService:
+class CallHandler:
     """Logic shared by the ASGI and WSGI middleware. `secret` is the cluster's shared secret."""
 
     def __init__(self, coordinator: Coordinator, secret: str) -> None:
@@ -75,73 +75,73 @@ class CalledService:
                 "service works with"
             )
         self.coordinator = coordinator
-        self._seal = Seal(secret)
-        self._running: dict[str, tuple[TransactionId, CalledTransaction]] = {}
-        self._ending: set[asyncio.Task[str]] = set()
+        self._signer = MessageSigner(secret)
+        self._running: dict[str, tuple[TransactionId, CalleeTransaction]] = {}
+        self._end_tasks: set[asyncio.Task[str]] = set()
         # Keyed by call or branch id, and local to this process. Work that another process of the
         # service cannot finish without these entries is left to the recovery sweep.
         seconds = 2 * coordinator.settings.timeout_max
-        self._prepared: Lately[str, tuple[Branch, ...]] = Lately(seconds)
-        self._given_up: Lately[str, None] = Lately(seconds)
-        self._beyond: Lately[BranchId, Participant] = Lately(seconds)
+        self._prepared: ExpiringMap[str, tuple[Branch, ...]] = ExpiringMap(seconds)
+        self._abandoned: ExpiringMap[str, None] = ExpiringMap(seconds)
+        self._downstream: ExpiringMap[BranchId, Participant] = ExpiringMap(seconds)
         """The downstream service that finishes each branch prepared by a nested call."""
 
-    async def refuse_former_holder(self, header: str | None) -> None:
+    async def check_fences(self, header: str | None) -> None:
         """Raise `CallRejected` if the fencing header names a lock that the caller has lost."""
         if header is None:
             return
-        with _telling():
+        with _log_rejections():
             try:
-                fences = read_fences(header)
+                fences = parse_fences(header)
             except ValueError as error:
-                raise CallRefused(400, f"header {FENCE_HEADER} refused: {error}") from error
+                raise CallRejected(400, f"header {FENCE_HEADER} refused: {error}") from error
             engine = self.coordinator.engine()
-            if lost := await lost_lock(engine.log, engine.identity.id, fences):
-                raise CallRefused(409, f"lock {lost!r} has been released or has another holder")
+            if lost := await find_lost_lock(engine.log, engine.identity.id, fences):
+                raise CallRejected(409, f"lock {lost!r} has been released or has another holder")
 
     def begin(
         self, header: str, trace: str | None, *, blocking: bool | None = None
-    ) -> tuple[CalledTransaction, str]:
+    ) -> tuple[CalleeTransaction, str]:
         """Join the transaction named in `header`. Must run on the coordinator's event loop.
 
         `trace` is the `traceparent` header. Returns the transaction and the call id to pass to
         `end`. Raises `CallRejected`.
         """
-        with _telling():
+        with _log_rejections():
             return self._begin(header, trace, blocking)
 
     def _begin(
         self, header: str, trace: str | None, blocking: bool | None
-    ) -> tuple[CalledTransaction, str]:
+    ) -> tuple[CalleeTransaction, str]:
         engine = self.coordinator.engine()
         try:
-            call = self._seal.read(header, Call)
+            call = self._signer.verify(header, CallMessage)
             transaction_id = parse_transaction_id(call.transaction)
-        except (MessageRefused, ValueError) as error:
-            status = 403 if isinstance(error, Forged) else 400
-            raise CallRefused(status, f"header refused: {error}") from error
-        _refuse_other_log(engine, call.log)
+        except (InvalidMessage, ValueError) as error:
+            status = 403 if isinstance(error, InvalidSignature) else 400
+            raise CallRejected(status, f"header refused: {error}") from error
+        _require_same_log(engine, call.log)
         age = (now_ms() - id_time_ms(transaction_id)) / 1000
         max_timeout = engine.settings.timeout_max
         if transaction_id < engine.horizon or age > 2 * max_timeout:
-            raise CallRefused(
+            raise CallRejected(
                 410,
                 f"transaction {transaction_id} began {age:.0f} s ago, and none of this "
                 "cluster lasts longer "
                 f"than {max_timeout:g} s: it was decided long ago",
             )
         if not 0 < call.seconds <= max_timeout:
-            raise CallRefused(
+            raise CallRejected(
                 408,
                 f"transaction {transaction_id} has {call.seconds:g} s left: its deadline "
                 "has passed",
             )
-        if call.call in self._given_up:
-            raise CallRefused(409, "the caller abandoned this call before it arrived")
+        if call.call in self._abandoned:
+            raise CallRejected(409, "the caller abandoned this call before it arrived")
         if call.call in self._running or call.call in self._prepared:
-            raise CallRefused(503, "this call was already served: an intermediary has repeated it")
+            raise CallRejected(503, "this call was already served: an intermediary has repeated it")
         headers = {"traceparent": trace} if trace else None
-        transaction = CalledTransaction(
+        transaction = CalleeTransaction(
             engine, transaction_id, call.seconds, blocking=blocking, headers=headers
         )
         self._running[call.call] = transaction_id, transaction
@@ -154,79 +154,81 @@ class CalledService:
         operation completes even if the caller is cancelled, and the votes are then discarded.
         """
         task = asyncio.get_running_loop().create_task(self._end(call, status, error))
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        self._end_tasks.add(task)
+        task.add_done_callback(self._end_tasks.discard)
         return await asyncio.shield(task)
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
         if error is None and status >= 400 and transaction.has_worked:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
-        unknown = await transaction.hooks.outside()
-        error = unknown or transaction.doomed_by or error
+        unknown = await transaction.hooks.check_outside_work()
+        error = unknown or transaction.abort_cause or error
         if error is not None:
-            hint = MAY_HOLD_IT_ITSELF if any(map(_is_lock_timeout, causes(error))) else ""
-            retryable = unknown is None and (bool(hint) or another_attempt_may_help(error))
+            hint = SELF_DEADLOCK_HINT if any(map(_is_lock_timeout, walk_causes(error))) else ""
+            retryable = unknown is None and (bool(hint) or is_retryable(error))
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable)
         try:
-            votes = await transaction.answer(error)
+            votes = await transaction.vote(error)
         finally:
             del self._running[call]
-        for branch, service in transaction.elsewhere.items():
-            self._beyond.put(branch, service)
+        for branch, service in transaction.remote_branches.items():
+            self._downstream.put(branch, service)
         self._prepared.put(call, votes.branches)
-        if call in self._given_up:
-            await self._end_all(self.coordinator.engine(), (), votes.branches)
+        if call in self._abandoned:
+            await self._finish_branches(self.coordinator.engine(), (), votes.branches)
         if votes.refusal:
             log_transaction(
                 logger, logging.DEBUG, transaction_id, "voted-no", "a call ends without its work"
             )
         failpoint.reach("answer:before", transaction)
-        return self._seal.sign(_answer(call, votes, outside=unknown is not None))
+        return self._signer.sign(_votes_message(call, votes, outside=unknown is not None))
 
-    async def second_phase(self, body: bytes, *, carried: bool) -> str:
+    async def second_phase(self, body: bytes, *, has_call_header: bool) -> str:
         """Commit or roll back branches as the request in `body` says. Raises `CallRejected`.
 
         `has_call_header` is whether the request arrived with `CALL_HEADER`.
         """
-        with _telling():
-            return await self._second_phase(body, carried)
+        with _log_rejections():
+            return await self._second_phase(body, has_call_header)
 
     async def _second_phase(self, body: bytes, has_call_header: bool) -> str:
         engine = self.coordinator.engine()
         try:
-            request = self._seal.read(body.decode("ascii", "replace"), SecondPhase)
+            request = self._signer.verify(body.decode("ascii", "replace"), SecondPhaseRequest)
             commit = [item.branch for item in request.commit]
             rollback = [item.branch for item in request.rollback]
-        except MessageRefused as error:
-            raise CallRefused(403, f"second phase refused: {error}") from error
-        _refuse_other_log(engine, request.log)
+        except InvalidMessage as error:
+            raise CallRejected(403, f"second phase refused: {error}") from error
+        _require_same_log(engine, request.log)
         failpoint.reach("second-phase:before", engine)
         known = tuple(
             call for call in request.given_up if call in self._running or call in self._prepared
         )
         for call in request.given_up:
-            self._given_up.put(call, None)
+            self._abandoned.put(call, None)
             if call in self._running:
-                self._running[call][1].give_up("its caller has abandoned this call")
+                self._running[call][1].abandon("its caller has abandoned this call")
             rollback += self._prepared.get(call) or ()
-        endings, errors = await self._end_all(engine, commit, rollback)
+        endings, errors = await self._finish_branches(engine, commit, rollback)
         if commit:
-            engine.told(request.transaction)
+            engine.untrack_remote(request.transaction)
         failpoint.reach("second-phase:after", engine)
-        return self._seal.sign(Ended(request.transaction, endings, errors, known, has_call_header))
+        return self._signer.sign(
+            SecondPhaseResponse(request.transaction, endings, errors, known, has_call_header)
+        )
 
-    async def _end_all(
-        self, engine: Engine, commit: Iterable[Branch], rollback: Iterable[Branch]
-    ) -> tuple[dict[BranchId, Ending], str]:
+    async def _finish_branches(
+        self, engine: TransactionEngine, commit: Iterable[Branch], rollback: Iterable[Branch]
+    ) -> tuple[dict[BranchId, BranchOutcome], str]:
         """Return the outcome of each finished branch, and the errors of the others."""
-        endings: dict[BranchId, Ending] = {}
+        endings: dict[BranchId, BranchOutcome] = {}
         errors: list[str] = []
 
         async def end(branch: Branch, *, is_commit: bool) -> None:
             local = engine.participants.get(branch.participant)
-            participant = self._beyond.get(branch.id) or local
+            participant = self._downstream.get(branch.id) or local
             if participant is None:
                 errors.append(f"this service has no participant {branch.participant!r}")
                 return
@@ -244,11 +246,11 @@ class CalledService:
 
 
 @contextmanager
-def _telling() -> Iterator[None]:
+def _log_rejections() -> Iterator[None]:
     """Log rejected calls, which point to untrusted callers or misconfigured services."""
     try:
         yield
-    except CallRefused as rejected:
+    except CallRejected as rejected:
         reason = str(rejected)
         message = "a call was refused: %s"
         log_event(logger, logging.WARNING, "call-refused", message, reason, reason=reason)
@@ -259,15 +261,15 @@ def _is_lock_timeout(error: BaseException) -> bool:
     return getattr(error, "sqlstate", None) == _LOCK_NOT_AVAILABLE
 
 
-def _refuse_other_log(engine: Engine, log: LogId) -> None:
+def _require_same_log(engine: TransactionEngine, log: LogId) -> None:
     if log != engine.identity.id:
-        raise CallRefused(
+        raise CallRejected(
             409,
             f"the caller's transactions are decided in log {log}, and this service uses log "
             f"{engine.identity.id}: give both the same log, since no other could decide for both",
         )
 
 
-def _answer(call: str, votes: Votes, *, outside: bool) -> Answer:
-    branches = tuple(Prepared.of(branch) for branch in votes.branches)
-    return Answer(call, branches, votes.refusal[:REASON_LENGTH_MOST], votes.retryable, outside)
+def _votes_message(call: str, votes: CalleeVotes, *, outside: bool) -> VotesMessage:
+    branches = tuple(WireBranch.from_branch(branch) for branch in votes.branches)
+    return VotesMessage(call, branches, votes.refusal[:MAX_REASON_LENGTH], votes.retryable, outside)

@@ -13,14 +13,14 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from syncpoint.coordinator.locks.lock import held_here
+from syncpoint.coordinator.locks.lock import current_locks
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.model import LOCKS, Claim, HeldLock, LogId, id_time_ms
 
 FENCE_HEADER = "Syncpoint-Fence"
 
 
-class Fence(msgspec.Struct, frozen=True):
+class FencingClaim(msgspec.Struct, frozen=True):
     """A lock that the caller claims to hold, with its fencing token."""
 
     name: str
@@ -33,25 +33,25 @@ def fence_headers() -> dict[str, str]:
 
     Raises `LockLost` if one of them is known to be lost.
     """
-    parts = [part for lock in held_here() for part in _written(lock.held, lock.log_id)]
+    parts = [part for lock in current_locks() for part in _format_locks(lock.held, lock.log_id)]
     return {FENCE_HEADER: ", ".join(parts)} if parts else {}
 
 
-def _written(held: Iterable[HeldLock], log: LogId) -> Iterator[str]:
+def _format_locks(held: Iterable[HeldLock], log: LogId) -> Iterator[str]:
     for lock in held:
         yield f"{quote(lock.name, safe='/')} {lock.token} {log}"
 
 
-def read_fences(header: str) -> list[Fence]:
+def parse_fences(header: str) -> list[FencingClaim]:
     """Parse the fencing header. Raises `ValueError` if it is malformed."""
     fences = []
     for part in header.split(","):
         name, token, *log = part.split()
-        fences.append(Fence(unquote(name), int(token), LogId(log[0] if log else "")))
+        fences.append(FencingClaim(unquote(name), int(token), LogId(log[0] if log else "")))
     return fences
 
 
-async def lost_lock(log: Log, log_id: LogId, fences: Iterable[Fence]) -> str:
+async def find_lost_lock(log: Log, log_id: LogId, fences: Iterable[FencingClaim]) -> str:
     """Return the name of the first lock that the caller has lost, or "". Ignores other logs."""
     for fence in fences:
         if fence.log == log_id:

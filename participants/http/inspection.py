@@ -12,24 +12,24 @@ from syncpoint.participants.http.messages import (
     PROBE,
     REFUSED_HEADER,
     VOTES_HEADER,
-    Ended,
-    MessageRefused,
-    Seal,
-    SecondPhase,
+    InvalidMessage,
+    MessageSigner,
+    SecondPhaseRequest,
+    SecondPhaseResponse,
 )
-from syncpoint.participants.http.service import address_of
+from syncpoint.participants.http.service import second_phase_url
 
-_LET_THROUGH = "forward all headers that begin with Syncpoint-, in both directions"
+_FORWARD_HEADERS_HINT = "forward all headers that begin with Syncpoint-, in both directions"
 
 
-async def inspect(
-    base: httpx.URL, client: httpx.AsyncClient, signer: Seal, log: LogId | None
+async def check_service(
+    base: httpx.URL, client: httpx.AsyncClient, signer: MessageSigner, log: LogId | None
 ) -> Finding:
     """Probe a service with an empty second-phase request, which only this cluster accepts."""
-    request = SecondPhase(log or LogId("0" * 16), TransactionId(str(uuid7())))
+    request = SecondPhaseRequest(log or LogId("0" * 16), TransactionId(str(uuid7())))
     try:
         response = await client.post(
-            address_of(base), content=signer.sign(request), headers={CALL_HEADER: PROBE}
+            second_phase_url(base), content=signer.sign(request), headers={CALL_HEADER: PROBE}
         )
     except httpx.HTTPError as error:
         reason = str(error) or type(error).__name__
@@ -43,15 +43,15 @@ async def inspect(
         fix = "give all services the same secret and the same log"
         return Finding(str(base), Level.MUST_CHANGE, f"it would refuse a call: {rejection}", fix)
     try:
-        result = signer.read(response.text, Ended)
-    except MessageRefused:
+        result = signer.verify(response.text, SecondPhaseResponse)
+    except InvalidMessage:
         message = f"it responds with {response.status_code}, but not with a Syncpoint message"
         fix = "install TransactionMiddleware there, and let POST to /.syncpoint through"
         return Finding(str(base), Level.MUST_CHANGE, message, fix)
-    return _both_ways(str(base), result, VOTES_HEADER in response.headers)
+    return _check_header_forwarding(str(base), result, VOTES_HEADER in response.headers)
 
 
-def _both_ways(base: str, result: Ended, has_votes: bool) -> Finding:
+def _check_header_forwarding(base: str, result: SecondPhaseResponse, has_votes: bool) -> Finding:
     """Check that the transaction header and the votes header both got through."""
     summary = "it answers, and has the same secret and the same log"
     if result.carried is None:
@@ -62,10 +62,10 @@ def _both_ways(base: str, result: Ended, has_votes: bool) -> Finding:
             f"a proxy drops the header {CALL_HEADER}: the service would commit outside the "
             "transaction"
         )
-        return Finding(base, Level.MUST_CHANGE, message, _LET_THROUGH)
+        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
     if not has_votes:
         message = (
             f"a proxy drops the header {VOTES_HEADER} of its responses: every call would abort"
         )
-        return Finding(base, Level.MUST_CHANGE, message, _LET_THROUGH)
+        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
     return Finding(base, Level.OK, summary)

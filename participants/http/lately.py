@@ -9,7 +9,7 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 
 
-class Lately(Generic[_K, _V]):
+class ExpiringMap(Generic[_K, _V]):
     """Keeps entries for at least `seconds`. Correctness must not depend on an expired entry."""
 
     def __init__(self, seconds: float) -> None:

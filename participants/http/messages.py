@@ -15,10 +15,10 @@ from typing import TypeVar
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.model import Branch, BranchId, Ending, LogId, TransactionId, Xid
+from syncpoint.coordinator.model import Branch, BranchId, BranchOutcome, LogId, TransactionId, Xid
 
 VERSION = "v1"
-SECRET_LENGTH_LEAST = 16
+MIN_SECRET_LENGTH = 16
 
 CALL_HEADER = "Syncpoint-Transaction"
 VOTES_HEADER = "Syncpoint-Votes"
@@ -30,15 +30,15 @@ PROBE = "does it arrive?"
 """Header value in second-phase requests and responses, to detect proxies that drop the headers."""
 
 
-class MessageRefused(Exception):
+class InvalidMessage(Exception):
     """Received text is not a valid message of this cluster. Always handled within this package."""
 
 
-class Forged(MessageRefused):
+class InvalidSignature(InvalidMessage):
     """The message was not signed with this cluster's secret."""
 
 
-class Call(msgspec.Struct, frozen=True):
+class CallMessage(msgspec.Struct, frozen=True):
     """Asks a service to join a transaction.
 
     `call` is a random id for this request, and `seconds` is the time until the deadline.
@@ -50,7 +50,7 @@ class Call(msgspec.Struct, frozen=True):
     seconds: float
 
 
-class Prepared(msgspec.Struct, frozen=True, array_like=True):
+class WireBranch(msgspec.Struct, frozen=True, array_like=True):
     """A prepared branch, encoded compactly because header size is limited."""
 
     gid: str
@@ -58,7 +58,7 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True):
     token: bytes = b""
 
     @classmethod
-    def of(cls, branch: Branch) -> Prepared:
+    def from_branch(cls, branch: Branch) -> WireBranch:
         return cls(str(branch.xid), branch.participant, branch.token)
 
     @property
@@ -66,22 +66,22 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True):
         """The decoded branch. Raises `InvalidMessage` if `gid` is not an Xid."""
         xid = Xid.parse(self.gid)
         if xid is None:
-            raise MessageRefused(f"{self.gid!r} is not a branch id")
+            raise InvalidMessage(f"{self.gid!r} is not a branch id")
         return Branch(xid, self.participant, self.token)
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
+class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """A service's votes for one call: its prepared branches, or in `refusal` why it votes no."""
 
     call: str
-    branches: tuple[Prepared, ...] = ()
+    branches: tuple[WireBranch, ...] = ()
     refusal: str = ""
     retryable: bool = False
     outside: bool = False
     """True if a downstream call may have committed regardless of the transaction's outcome."""
 
 
-class SecondPhase(msgspec.Struct, frozen=True, omit_defaults=True):
+class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """Tells a service to commit or roll back its branches. Sent only once that is certain.
 
     `given_up` lists the abandoned calls, whose responses were lost or late; their work is rolled
@@ -90,12 +90,12 @@ class SecondPhase(msgspec.Struct, frozen=True, omit_defaults=True):
 
     log: LogId
     transaction: TransactionId
-    commit: tuple[Prepared, ...] = ()
-    rollback: tuple[Prepared, ...] = ()
+    commit: tuple[WireBranch, ...] = ()
+    rollback: tuple[WireBranch, ...] = ()
     given_up: tuple[str, ...] = ()
 
 
-class Ended(msgspec.Struct, frozen=True):
+class SecondPhaseResponse(msgspec.Struct, frozen=True):
     """The outcome of each branch in a `SecondPhaseRequest`.
 
     Attributes:
@@ -105,24 +105,24 @@ class Ended(msgspec.Struct, frozen=True):
     """
 
     transaction: TransactionId
-    endings: dict[BranchId, Ending]
+    endings: dict[BranchId, BranchOutcome]
     left: str = ""
     known: tuple[str, ...] = ()
     carried: bool | None = None
 
 
-_Message = TypeVar("_Message", Call, Answer, SecondPhase, Ended)
+_Message = TypeVar("_Message", CallMessage, VotesMessage, SecondPhaseRequest, SecondPhaseResponse)
 
 _WIRE_KINDS: dict[type, str] = {
-    Call: "Call",
-    Answer: "Answer",
-    SecondPhase: "SecondPhase",
-    Ended: "Ended",
+    CallMessage: "Call",
+    VotesMessage: "Answer",
+    SecondPhaseRequest: "SecondPhase",
+    SecondPhaseResponse: "Ended",
 }
 """The KIND of each message type. These strings are part of the protocol and must not change."""
 
 
-class Seal:
+class MessageSigner:
     """Signs and verifies messages with the secret that all services of a cluster share."""
 
     def __init__(self, secret: str) -> None:
@@ -130,41 +130,43 @@ class Seal:
             raise ConfigurationError(
                 f"the secret of the services is of type {type(secret).__name__}: it must be a str"
             )
-        if len(secret) < SECRET_LENGTH_LEAST:
+        if len(secret) < MIN_SECRET_LENGTH:
             raise ConfigurationError(
                 f"the secret of the services has {len(secret)} characters: give all of them "
-                f"the same one of at least {SECRET_LENGTH_LEAST}, for instance from "
+                f"the same one of at least {MIN_SECRET_LENGTH}, for instance from "
                 "`python -c 'import secrets; print(secrets.token_hex())'`"
             )
         self._key = hashlib.sha256(secret.encode()).digest()
 
-    def sign(self, message: Call | Answer | SecondPhase | Ended) -> str:
+    def sign(
+        self, message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse
+    ) -> str:
         payload = urlsafe_b64encode(msgspec.json.encode(message)).decode().rstrip("=")
         text = f"{VERSION}.{_WIRE_KINDS[type(message)]}.{payload}"
         return f"{text}.{self._signature(text)}"
 
-    def read(self, text: str, kind: type[_Message]) -> _Message:
+    def verify(self, text: str, kind: type[_Message]) -> _Message:
         """Verify and decode a message of type `kind`. Raises `InvalidMessage` with the reason."""
         parts = text.split(".")
         if len(parts) != 4 or not text.isascii():
-            raise MessageRefused("it is malformed: expected VERSION.KIND.PAYLOAD.SIGNATURE")
+            raise InvalidMessage("it is malformed: expected VERSION.KIND.PAYLOAD.SIGNATURE")
         version, name, payload, signature = parts
         if version != VERSION:
-            raise MessageRefused(
+            raise InvalidMessage(
                 f"it has version {version[:20]!r} and this service reads {VERSION}: upgrade the "
                 "older of the two"
             )
         if not hmac.compare_digest(signature, self._signature(text.rpartition(".")[0])):
-            raise Forged(
+            raise InvalidSignature(
                 "its signature is wrong: it is forged, or the two services have different secrets"
             )
         if name != _WIRE_KINDS[kind]:
-            raise MessageRefused(f"it is a message of kind {name}, not {_WIRE_KINDS[kind]}")
+            raise InvalidMessage(f"it is a message of kind {name}, not {_WIRE_KINDS[kind]}")
         try:
             decoded = urlsafe_b64decode(payload + "=" * (-len(payload) % 4))
             return msgspec.json.decode(decoded, type=kind)
         except (ValueError, msgspec.MsgspecError) as error:
-            raise MessageRefused(f"its payload cannot be read: {error}") from error
+            raise InvalidMessage(f"its payload cannot be read: {error}") from error
 
     def _signature(self, text: str) -> str:
         digest = hmac.digest(self._key, text.encode(), "sha256")

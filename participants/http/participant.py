@@ -11,17 +11,17 @@ import httpx
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, TransactionError
-from syncpoint.coordinator.model import Branch, Ending, LogId, TransactionId, Vote, Xid
-from syncpoint.coordinator.participant import Binding, Finding
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, TransactionId, Vote, Xid
+from syncpoint.coordinator.participant import Finding, ParticipantBinding
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.http.fencing import fence_headers
-from syncpoint.participants.http.inspection import inspect
-from syncpoint.participants.http.messages import Call, Seal
-from syncpoint.participants.http.service import SECOND_PHASE_SECONDS_MOST, Service
+from syncpoint.participants.http.inspection import check_service
+from syncpoint.participants.http.messages import CallMessage, MessageSigner
+from syncpoint.participants.http.service import SECOND_PHASE_TIMEOUT, RemoteService
 from syncpoint.participants.http.transports import BlockingTransport, Transport
 
-KEEP_SECONDS = 1.0
+KEEPALIVE_SECONDS = 1.0
 """How long an idle connection is kept.
 
 Servers close idle connections (gunicorn after 2 s, uvicorn after 5 s), and a request sent at that
@@ -56,21 +56,21 @@ class Services:
         if not name:
             raise ConfigurationError("a participant needs a name, such as 'services'")
         self._name = name
-        self.seal = Seal(secret)
+        self.seal = MessageSigner(secret)
         self.verify = verify
         given = [urls] if isinstance(urls, str) else urls
-        self._urls = tuple(_checked(name, url) for url in given)
+        self._urls = tuple(_validate_url(name, url) for url in given)
         if not self._urls:
             raise ConfigurationError(
                 f"participant {name!r} names no service: give their URLs, such as "
                 "'http://payments:8000'"
             )
-        self._binding: Binding | None = None
+        self._binding: ParticipantBinding | None = None
         self._sender: httpx.AsyncBaseTransport | None = None
-        self._called: WeakKeyDictionary[GlobalTransaction, dict[httpx.URL, Service]] = (
-            WeakKeyDictionary()
-        )
-        self._has_voted: set[str] = set()
+        self._remote_services: WeakKeyDictionary[
+            GlobalTransaction, dict[httpx.URL, RemoteService]
+        ] = WeakKeyDictionary()
+        self._urls_that_voted: set[str] = set()
         self.blocking = BlockingServices(self)
         """The synchronous API."""
 
@@ -88,7 +88,7 @@ class Services:
             A transport that wraps `inner`.
         """
         return Transport(
-            self, inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_limits())
+            self, inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_connection_limits())
         )
 
     def transaction_for(self, url: httpx.URL, *, blocking: bool) -> GlobalTransaction | None:
@@ -100,8 +100,8 @@ class Services:
                 the transaction is not, or vice versa.
             ConfigurationError: The transaction belongs to another coordinator.
         """
-        transaction = running()
-        if transaction is None or self._base_of(url) is None:
+        transaction = active_transaction()
+        if transaction is None or self._find_base_url(url) is None:
             return None
         transaction.refuse_unless_of(f"a client of {self._name}", blocking=blocking)
         if transaction.is_doomed or transaction.is_over:
@@ -115,31 +115,35 @@ class Services:
 
     def fences_for(self, url: httpx.URL) -> dict[str, str]:
         """Return the fencing header for the locks held here, if `url` is one of the services."""
-        return {} if self._base_of(url) is None else fence_headers()
+        return {} if self._find_base_url(url) is None else fence_headers()
 
-    async def begin(self, transaction: GlobalTransaction, url: httpx.URL) -> tuple[Service, Call]:
+    async def begin(
+        self, transaction: GlobalTransaction, url: httpx.URL
+    ) -> tuple[RemoteService, CallMessage]:
         """Start a call, on the transaction's event loop. Returns the service and the header
         message.
         """
-        base = self._base_of(url)
+        base = self._find_base_url(url)
         assert base is not None and self._sender is not None
-        services = self._called.setdefault(transaction, {})
+        services = self._remote_services.setdefault(transaction, {})
         if base not in services:
-            services[base] = Service(base, transaction, self.seal, self._sender, self._has_voted)
+            services[base] = RemoteService(
+                base, transaction, self.seal, self._sender, self._urls_that_voted
+            )
         return services[base], await services[base].begin(transaction, url)
 
-    def _base_of(self, url: httpx.URL) -> httpx.URL | None:
+    def _find_base_url(self, url: httpx.URL) -> httpx.URL | None:
         """Return the longest configured URL that contains `url`."""
-        bases = [base for base in self._urls if _is_beneath(url, base)]
+        bases = [base for base in self._urls if _is_under(url, base)]
         return max(bases, key=lambda base: len(base.path), default=None)
 
     # Participant interface. `RemoteService` finishes the remote branches; there are no local ones.
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         self._binding = binding
         # A bare transport takes half the CPU time per request of an httpx client.
         self._sender = httpx.AsyncHTTPTransport(
-            verify=self.verify, trust_env=False, limits=_limits()
+            verify=self.verify, trust_env=False, limits=_connection_limits()
         )
         return f"services:{self._name}"
 
@@ -153,10 +157,10 @@ class Services:
             f"{self._name} has no branch {xid}: called services vote in their responses"
         )
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def recover(self) -> Collection[Branch]:
@@ -166,15 +170,17 @@ class Services:
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Check that each service responds and would participate. See `Checkable.check`."""
         async with httpx.AsyncClient(
-            verify=self.verify, timeout=SECOND_PHASE_SECONDS_MOST, trust_env=False
+            verify=self.verify, timeout=SECOND_PHASE_TIMEOUT, trust_env=False
         ) as client:
-            checks = (inspect(base, client, self.seal, log) for base in self._urls)
+            checks = (check_service(base, client, self.seal, log) for base in self._urls)
             return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unanswered calls. See `TellsWaits.waits_of`."""
+        """Describe a transaction's unanswered calls. See `WaitReporter.waits_of`."""
         called = [
-            services for key, services in self._called.items() if key.id_in_logs == transaction
+            services
+            for key, services in self._remote_services.items()
+            if key.id_in_logs == transaction
         ]
         return [
             wait for services in called for service in services.values() for wait in service.waits
@@ -203,18 +209,20 @@ class BlockingServices:
         Returns:
             A transport that wraps `inner`.
         """
-        inner = inner or httpx.HTTPTransport(verify=self._services.verify, limits=_limits())
+        inner = inner or httpx.HTTPTransport(
+            verify=self._services.verify, limits=_connection_limits()
+        )
         return BlockingTransport(self._services, inner)
 
 
-def _limits() -> httpx.Limits:
+def _connection_limits() -> httpx.Limits:
     """Return httpx's default limits with a shorter keep-alive."""
     return httpx.Limits(
-        max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEP_SECONDS
+        max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEPALIVE_SECONDS
     )
 
 
-def _checked(name: str, url: str) -> httpx.URL:
+def _validate_url(name: str, url: str) -> httpx.URL:
     try:
         parsed = httpx.URL(url)
     except (httpx.InvalidURL, TypeError) as error:
@@ -227,7 +235,7 @@ def _checked(name: str, url: str) -> httpx.URL:
     return parsed.copy_with(path=parsed.path.rstrip("/") or "/")
 
 
-def _is_beneath(url: httpx.URL, base: httpx.URL) -> bool:
+def _is_under(url: httpx.URL, base: httpx.URL) -> bool:
     if (url.scheme, url.host, _port(url)) != (base.scheme, base.host, _port(base)):
         return False
     path = base.path.rstrip("/")

@@ -44,14 +44,17 @@ class Transport(httpx.AsyncBaseTransport):
         service, call = await self._services.begin(transaction, request.url)
         try:
             signed = self._services.seal.sign(call)
-            with _carrying(request, signed, transaction), _with_headers(request, fences):
+            with (
+                _with_transaction_headers(request, signed, transaction),
+                _with_headers(request, fences),
+            ):
                 response = await self._inner.handle_async_request(request)
         except BaseException as error:
-            service.lose(transaction, call, request.method, error)
+            service.record_lost_call(transaction, call, request.method, error)
             raise
         try:
             status, headers = response.status_code, response.headers
-            await service.take(transaction, call, request.method, status, headers)
+            await service.process_response(transaction, call, request.method, status, headers)
         except BaseException:
             await response.aclose()
             raise
@@ -78,15 +81,20 @@ class BlockingTransport(httpx.BaseTransport):
         service, call = transaction.run(self._services.begin(transaction, request.url))
         try:
             signed = self._services.seal.sign(call)
-            with _carrying(request, signed, transaction), _with_headers(request, fences):
+            with (
+                _with_transaction_headers(request, signed, transaction),
+                _with_headers(request, fences),
+            ):
                 response = self._inner.handle_request(request)
         except BaseException as error:
             lose = transaction.loop.call_soon_threadsafe
-            lose(service.lose, transaction, call, request.method, error)
+            lose(service.record_lost_call, transaction, call, request.method, error)
             raise
         try:
             status, headers = response.status_code, response.headers
-            transaction.run(service.take(transaction, call, request.method, status, headers))
+            transaction.run(
+                service.process_response(transaction, call, request.method, status, headers)
+            )
         except BaseException:
             response.close()
             raise
@@ -97,7 +105,9 @@ class BlockingTransport(httpx.BaseTransport):
 
 
 @contextmanager
-def _carrying(request: httpx.Request, text: str, transaction: GlobalTransaction) -> Iterator[None]:
+def _with_transaction_headers(
+    request: httpx.Request, text: str, transaction: GlobalTransaction
+) -> Iterator[None]:
     """Add the headers temporarily, because httpx copies a request's headers to its redirect."""
     trace = {} if "traceparent" in request.headers else trace_headers(transaction)
     with _with_headers(request, {CALL_HEADER: text, **trace}):

@@ -10,13 +10,13 @@ from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.transaction.called import CalledTransaction
-from syncpoint.coordinator.transaction.context import enter, leave
+from syncpoint.coordinator.transaction.called import CalleeTransaction
+from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.participants.http.called import (
-    ANSWER_BYTES_MOST,
-    TOO_LONG,
-    CalledService,
-    CallRefused,
+    MAX_RESPONSE_BYTES,
+    RESPONSE_TOO_LONG,
+    CallHandler,
+    CallRejected,
 )
 from syncpoint.participants.http.fencing import FENCE_HEADER
 from syncpoint.participants.http.messages import (
@@ -53,41 +53,41 @@ class WSGITransactionMiddleware:
 
     def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
         self._app = app
-        self._called = CalledService(coordinator, secret)
-        self._home = coordinator.blocking
+        self._handler = CallHandler(coordinator, secret)
+        self._runner = coordinator.blocking
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "")
         try:
             if environ["REQUEST_METHOD"] == "POST" and path.endswith(SECOND_PHASE_PATH):
                 body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
-                response = self._called.second_phase(body, carried=_CALL in environ)
+                response = self._handler.second_phase(body, has_call_header=_CALL in environ)
                 headers = [("Content-Type", "text/plain"), (VOTES_HEADER, PROBE)]
-                return _respond(start_response, 200, headers, self._home.run(response).encode())
+                return _respond(start_response, 200, headers, self._runner.run(response).encode())
             if _FENCE in environ:
-                self._home.run(self._called.refuse_former_holder(environ[_FENCE]))
+                self._runner.run(self._handler.check_fences(environ[_FENCE]))
             header = environ.get(_CALL)
             if header is None:
                 return self._app(environ, start_response)
             trace = environ.get("HTTP_TRACEPARENT")
-            transaction, call = self._home.run(self._begin(header, trace))
-        except CallRefused as rejected:
+            transaction, call = self._runner.run(self._begin(header, trace))
+        except CallRejected as rejected:
             headers = [(REFUSED_HEADER, str(rejected).encode("ascii", "replace").decode())]
-            return _fail(start_response, rejected.status, headers, str(rejected))
-        return self._call(transaction, call, environ, start_response)
+            return _respond_with_error(start_response, rejected.status, headers, str(rejected))
+        return self._run_in_transaction(transaction, call, environ, start_response)
 
-    async def _begin(self, header: str, trace: str | None) -> tuple[CalledTransaction, str]:
-        return self._called.begin(header, trace, blocking=True)
+    async def _begin(self, header: str, trace: str | None) -> tuple[CalleeTransaction, str]:
+        return self._handler.begin(header, trace, blocking=True)
 
-    def _call(
+    def _run_in_transaction(
         self,
-        transaction: CalledTransaction,
+        transaction: CalleeTransaction,
         call: str,
         environ: dict[str, Any],
         start_response: StartResponse,
     ) -> Iterable[bytes]:
-        response = _WaitingAnswer()
-        token = enter(transaction)
+        response = _BufferedWSGIResponse()
+        token = set_current(transaction)
         try:
             body = response.collect(self._app(environ, response.start))
             if not (transaction.is_doomed or transaction.is_over):
@@ -96,25 +96,27 @@ class WSGITransactionMiddleware:
             votes = self._end(transaction, call, 500, error)
             if not isinstance(error, Exception):
                 raise
-            _log(environ, error)
-            return _fail(start_response, 500, [(VOTES_HEADER, votes)], "internal error")
+            _log_exception(environ, error)
+            return _respond_with_error(
+                start_response, 500, [(VOTES_HEADER, votes)], "internal error"
+            )
         finally:
-            leave(token)
+            reset_current(token)
         votes = self._end(transaction, call, response.code, None)
         start_response(response.status, [*response.headers, (VOTES_HEADER, votes)])
         return [body]
 
     def _end(
-        self, transaction: CalledTransaction, call: str, status: int, error: BaseException | None
+        self, transaction: CalleeTransaction, call: str, status: int, error: BaseException | None
     ) -> str:
         """End the call and return the votes. After-end hooks run as for any other transaction."""
         try:
-            return self._home.run(self._called.end(call, status, error))
+            return self._runner.run(self._handler.end(call, status, error))
         finally:
             transaction.hooks.run_after_end_blocking(transaction.outcome)
 
 
-class _WaitingAnswer:
+class _BufferedWSGIResponse:
     """Buffers a response until the request's work is prepared."""
 
     def __init__(self) -> None:
@@ -137,8 +139,8 @@ class _WaitingAnswer:
             for part in body:
                 self._written.append(part)
                 length += len(part)
-                if length > ANSWER_BYTES_MOST:
-                    raise ConfigurationError(TOO_LONG)
+                if length > MAX_RESPONSE_BYTES:
+                    raise ConfigurationError(RESPONSE_TOO_LONG)
         finally:
             close = getattr(body, "close", None)
             if close is not None:
@@ -148,12 +150,14 @@ class _WaitingAnswer:
         return b"".join(self._written)
 
 
-def _log(environ: dict[str, Any], error: BaseException) -> None:
+def _log_exception(environ: dict[str, Any], error: BaseException) -> None:
     """Write a traceback to `wsgi.errors`, as the server would for an unhandled exception."""
     environ["wsgi.errors"].write("".join(traceback.format_exception(error)))
 
 
-def _fail(start: StartResponse, status: int, headers: Headers, reason: str) -> Iterable[bytes]:
+def _respond_with_error(
+    start: StartResponse, status: int, headers: Headers, reason: str
+) -> Iterable[bytes]:
     headers = [("Content-Type", "application/json"), *headers]
     return _respond(start, status, headers, json.dumps({"error": reason}).encode())
 

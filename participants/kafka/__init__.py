@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import needed
+from syncpoint.coordinator.extras import requires_extra
 
-with needed("kafka"):
+with requires_extra("kafka"):
     from syncpoint.participants.kafka.cluster import KafkaUnavailable
     from syncpoint.participants.kafka.consuming import Consumer
     from syncpoint.participants.kafka.participant import Kafka

@@ -15,7 +15,7 @@ from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.kafka.publisher import Publisher
+from syncpoint.participants.kafka.publisher import BranchProducer
 from syncpoint.participants.kafka.records import Batch, Headers
 
 if TYPE_CHECKING:
@@ -51,11 +51,11 @@ class BlockingKafka:
         """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
-        transaction = self._required("send()")
+        transaction = self._require_transaction("send()")
 
         async def send() -> Future[RecordMetadata]:
-            producer = await self._publisher(transaction)
-            return _for_threads(
+            producer = await self._get_producer(transaction)
+            return _to_concurrent_future(
                 await producer.send(topic, value, key, partition, timestamp_ms, headers)
             )
 
@@ -63,7 +63,7 @@ class BlockingKafka:
 
     def create_batch(self) -> Batch:
         """Create an empty batch. See `Kafka.create_batch`."""
-        self._required("create_batch()")
+        self._require_transaction("create_batch()")
         return self._participant._new_batch()
 
     def send_batch(
@@ -76,33 +76,33 @@ class BlockingKafka:
         """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_batch_blocking(batch, topic, partition)
-        transaction = self._required("send_batch()")
+        transaction = self._require_transaction("send_batch()")
 
         async def send() -> Future[RecordMetadata | None]:
-            producer = await self._publisher(transaction)
-            return _for_threads(await producer.send_batch(batch, topic, partition))
+            producer = await self._get_producer(transaction)
+            return _to_concurrent_future(await producer.send_batch(batch, topic, partition))
 
         return transaction.run(send())
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
         """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
         if (outbox := self._participant.outbox) is not None:
-            raise outbox.no_offsets("blocking.send_offsets()", blocking=True)
-        transaction = self._required("send_offsets()")
+            raise outbox.reject_offsets("blocking.send_offsets()", blocking=True)
+        transaction = self._require_transaction("send_offsets()")
 
         async def send() -> None:
-            await (await self._publisher(transaction)).send_offsets(offsets, group)
+            await (await self._get_producer(transaction)).send_offsets(offsets, group)
 
         transaction.run(send())
 
-    def _required(self, method: str) -> GlobalTransaction:
+    def _require_transaction(self, method: str) -> GlobalTransaction:
         return required(f"{self._participant.name}.blocking.{method}", blocking=True)
 
-    async def _publisher(self, transaction: GlobalTransaction) -> Publisher:
-        return await self._participant._opened().publisher(transaction)
+    async def _get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
+        return await self._participant._require_manager().get_producer(transaction)
 
 
-def _for_threads(future: asyncio.Future[Any]) -> Future[Any]:
+def _to_concurrent_future(future: asyncio.Future[Any]) -> Future[Any]:
     """Mirror an asyncio future in a thread-safe future that cannot be cancelled."""
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()

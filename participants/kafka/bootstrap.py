@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka.forms import BOOLEAN, INT16, INT32, TEXT, message
+from syncpoint.participants.kafka.forms import BOOLEAN, INT16, INT32, TEXT, define_message
 from syncpoint.participants.kafka.guide import METADATA
-from syncpoint.participants.kafka.wire import Form, framed
+from syncpoint.participants.kafka.wire import MessageCodec, frame_request
 
-CREATE_TOPICS = message(
+CREATE_TOPICS = define_message(
     19,
     2,
     {
@@ -37,22 +37,22 @@ CREATE_TOPICS = message(
     },
     is_flexible=False,
 )
-_BY_DEFAULT = -1
-_CREATE_MS_MAX = 30_000
+_BROKER_DEFAULT = -1
+_CREATE_TIMEOUT_MS = 30_000
 
 
-def listed_brokers(port: int, seconds: float) -> set[int]:
+def list_brokers(port: int, seconds: float) -> set[int]:
     """Return the ids of the live nodes known to the broker on `port`.
 
     Raises `OSError` if the broker does not respond in time.
     """
-    response = _ask(port, seconds, METADATA, [], False)
+    response = _request(port, seconds, METADATA, [], False)
     return {broker.node_id for broker in response.brokers}
 
 
-def leaderless(port: int, topic: str, seconds: float) -> bool:
+def is_leaderless(port: int, topic: str, seconds: float) -> bool:
     """Return whether the broker on `port` lacks the topic or a leader for any partition."""
-    (metadata,) = _ask(port, seconds, METADATA, [topic], False).topics
+    (metadata,) = _request(port, seconds, METADATA, [topic], False).topics
     leaders = [partition.leader_id for partition in metadata.partitions]
     return bool(metadata.error_code) or not leaders or min(leaders) < 0
 
@@ -61,21 +61,21 @@ def create_topic(
     port: int, name: str, partitions: int, settings: Mapping[str, str], seconds: float
 ) -> None:
     """Create a topic. Raises `ConfigurationError` with the broker's message on failure."""
-    topic = name, partitions, _BY_DEFAULT, (), list(settings.items())
-    (result,) = _ask(port, seconds, CREATE_TOPICS, [topic], _CREATE_MS_MAX, False).topics
+    topic = name, partitions, _BROKER_DEFAULT, (), list(settings.items())
+    (result,) = _request(port, seconds, CREATE_TOPICS, [topic], _CREATE_TIMEOUT_MS, False).topics
     if result.error_code:
         reason = result.error_message or f"error {result.error_code}"
         raise ConfigurationError(f"topic {name!r} cannot be created: {reason}")
 
 
-def _ask(port: int, seconds: float, codec: Form, *fields: object) -> Any:
+def _request(port: int, seconds: float, codec: MessageCodec, *fields: object) -> Any:
     with socket.create_connection(("127.0.0.1", port), seconds) as connection:
-        connection.sendall(framed(codec, 0, codec.write(*fields)))
-        length = int.from_bytes(_exactly(connection, 4))
-        return codec.read(_exactly(connection, length))
+        connection.sendall(frame_request(codec, 0, codec.write(*fields)))
+        length = int.from_bytes(_recv_exactly(connection, 4))
+        return codec.read(_recv_exactly(connection, length))
 
 
-def _exactly(connection: socket.socket, length: int) -> bytes:
+def _recv_exactly(connection: socket.socket, length: int) -> bytes:
     content = b""
     while len(content) < length:
         chunk = connection.recv(length - len(content))

@@ -15,22 +15,41 @@ from operator import mul
 from typing import Any, NamedTuple, TypeVar
 
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import Channel
-from syncpoint.participants.kafka.connections import Connections, KafkaUnavailable
-from syncpoint.participants.kafka.location import Location
-from syncpoint.participants.kafka.messages import COORDINATOR_MOVES, Code, Request, code_name
-from syncpoint.participants.kafka.metadata import Metadata, RequestRefused, Topic
-from syncpoint.participants.kafka.patience import Patience
-from syncpoint.participants.kafka.replies import Described, Producer
+from syncpoint.participants.kafka.channel import BrokerConnection
+from syncpoint.participants.kafka.connections import BrokerConnectionPool, KafkaUnavailable
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.messages import (
+    COORDINATOR_ERRORS,
+    KafkaErrorCode,
+    KafkaRequest,
+    format_error_code,
+)
+from syncpoint.participants.kafka.metadata import (
+    MetadataCache,
+    RequestRefused,
+    Topic,
+    TopicMetadata,
+)
+from syncpoint.participants.kafka.patience import RequestRetryBudget
+from syncpoint.participants.kafka.replies import (
+    Described,
+    Producer,
+    ProducerIdAndEpoch,
+    TransactionDescription,
+)
 
 __all__ = [
     "Cluster",
     "Described",
+    "KafkaCluster",
     "KafkaUnavailable",
     "Producer",
+    "ProducerIdAndEpoch",
     "RequestRefused",
     "Topic",
+    "TopicMetadata",
     "TopicPartition",
+    "TransactionDescription",
 ]
 
 TRANSACTION_STATE = "__transaction_state"
@@ -43,18 +62,18 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class Cluster:
+class KafkaCluster:
     """Client for one Kafka cluster, used on one event loop between `open` and `close`.
 
     Methods that contact a broker raise `KafkaUnavailable` if the call may be retried, and
     `ConfigurationError` if an operator must change something first.
     """
 
-    def __init__(self, name: str, config: Location) -> None:
+    def __init__(self, name: str, config: KafkaConnectionConfig) -> None:
         self._name = name
-        self._location = config
-        self._connections = Connections(name, config)
-        self._metadata = Metadata(name, config, self._connections)
+        self._config = config
+        self._connections = BrokerConnectionPool(name, config)
+        self._metadata = MetadataCache(name, config, self._connections)
         self._coordinators: dict[tuple[bool, int | str], int] = {}
         self._state_partitions = 0
 
@@ -75,14 +94,14 @@ class Cluster:
     @property
     def request_timeout(self) -> float:
         """Timeout of one request, in seconds."""
-        return self._location.request_timeout
+        return self._config.request_timeout
 
     @property
     def identity(self) -> str:
         """`kafka:` followed by the cluster id, which is the same for every client."""
         return self._metadata.identity
 
-    async def advertised(self) -> Mapping[int, tuple[int, int]]:
+    async def api_versions(self) -> Mapping[int, tuple[int, int]]:
         """Return the (min, max) version of each API key that all brokers support.
 
         A broker without key 66 (ListTransactions) is older than 3.0. One without version 2 of it is
@@ -90,7 +109,9 @@ class Cluster:
         """
         await self.refresh()
         addresses = self._metadata.brokers.values()
-        per_broker = await _all(self._connections.versions(address) for address in addresses)
+        per_broker = await _gather_or_cancel(
+            self._connections.versions(address) for address in addresses
+        )
         shared = set.intersection(*(set(versions) for versions in per_broker))
         return {
             key: (max(v[key][0] for v in per_broker), min(v[key][1] for v in per_broker))
@@ -99,17 +120,17 @@ class Cluster:
 
     async def features(self) -> Mapping[str, int]:
         """Return the cluster's finalized feature levels by name."""
-        response = await self._metadata.ask_anyone(messages.features())
+        response = await self._metadata.request_any_broker(messages.features())
         return dict(response.levels)
 
     @property
-    def silence(self) -> str:
+    def throttle_reason(self) -> str:
         """Message about a broker that is throttling this client, or "" if none is."""
-        return self._connections.silence
+        return self._connections.throttle_reason
 
     # Requests.
 
-    async def ask(self, node: int, request: Request, seconds: float | None = None) -> Any:
+    async def request(self, node: int, request: KafkaRequest, seconds: float | None = None) -> Any:
         """Send a request to broker `node` and return the response.
 
         The timeout defaults to `request_timeout`. Concurrent requests to one broker may be
@@ -122,41 +143,43 @@ class Cluster:
             message = f"{self._name}: broker {node} is not known"
             raise KafkaUnavailable(message, sent=False)
         limit = self.request_timeout if seconds is None else seconds
-        return await self._connections.ask(address, request, limit)
+        return await self._connections.request(address, request, limit)
 
-    async def ask_every_broker(self, make_request: Callable[[], Request]) -> list[Any]:
+    async def request_all_brokers(self, make_request: Callable[[], KafkaRequest]) -> list[Any]:
         """Refresh the metadata and return a response from every broker. Raises if any fails."""
         await self.refresh()
-        return await _all(self.ask(node, make_request()) for node in self._metadata.brokers)
+        return await _gather_or_cancel(
+            self.request(node, make_request()) for node in self._metadata.brokers
+        )
 
-    async def ask_coordinator(
-        self, transactional_id: str, request: Request, seconds: float | None = None
+    async def request_coordinator(
+        self, transactional_id: str, request: KafkaRequest, seconds: float | None = None
     ) -> Any:
         """Send a request to an id's transaction coordinator, retrying until the timeout.
 
         The request is resent if its response is lost, so it must be idempotent. The caller handles
         all error codes except `COORDINATOR_ERRORS`, which are retried here.
         """
-        return await self._ask_coordinator(False, transactional_id, request, seconds)
+        return await self._request_coordinator(False, transactional_id, request, seconds)
 
-    async def ask_group_coordinator(
-        self, group: str, request: Request, seconds: float | None = None
+    async def request_group_coordinator(
+        self, group: str, request: KafkaRequest, seconds: float | None = None
     ) -> Any:
         """Like `request_coordinator`, for the coordinator of a consumer group."""
-        return await self._ask_coordinator(True, group, request, seconds)
+        return await self._request_coordinator(True, group, request, seconds)
 
-    def connection_to(self, transactional_id: str) -> Channel | None:
+    def connection_to(self, transactional_id: str) -> BrokerConnection | None:
         """Return a ready connection to an id's coordinator for one immediate request, or None.
 
         The caller handles the response itself, and falls back to `request_coordinator`.
         """
-        node = self._coordinators.get(self._place(False, transactional_id))
+        node = self._coordinators.get(self._coordinator_key(False, transactional_id))
         address = None if node is None else self._metadata.brokers.get(node)
-        return None if address is None else self._connections.at_hand(address)
+        return None if address is None else self._connections.get_nowait(address)
 
     def has_group_coordinator(self, group: str) -> bool:
         """Return whether a live coordinator is cached for a consumer group."""
-        return self._coordinators.get(self._place(True, group)) in self._metadata.brokers
+        return self._coordinators.get(self._coordinator_key(True, group)) in self._metadata.brokers
 
     async def find_group_coordinator(self, group: str) -> None:
         """Look up a group's coordinator, which is the leader of its offsets partition.
@@ -165,86 +188,88 @@ class Cluster:
         """
         await self._find_coordinator(True, group, self.request_timeout)
 
-    def forget(self, transactional_id: str) -> None:
+    def evict_coordinator(self, transactional_id: str) -> None:
         """Drop the cached coordinator of an id whose branch has finished."""
         self._coordinators.pop((False, transactional_id), None)
 
-    async def _ask_coordinator(
+    async def _request_coordinator(
         self,
         is_group: bool,
         key: str,
-        request: Request,
+        request: KafkaRequest,
         seconds: float | None,
         *,
-        repeatable: bool = True,
+        idempotent: bool = True,
     ) -> Any:
-        retry = Patience(self.request_timeout if seconds is None else seconds)
+        retry = RequestRetryBudget(self.request_timeout if seconds is None else seconds)
         reason = "timed out"
-        while retry.left > 0:
-            cache_key = self._place(is_group, key)
+        while retry.remaining > 0:
+            cache_key = self._coordinator_key(is_group, key)
             try:
                 node = self._coordinators.get(cache_key)
                 if node is None:
-                    node = await self._find_coordinator(is_group, key, retry.left)
-                response = await self.ask(node, request, max(retry.left, 0.001))
-                coordinator_errors = COORDINATOR_MOVES.intersection(messages.codes_of(response))
+                    node = await self._find_coordinator(is_group, key, retry.remaining)
+                response = await self.request(node, request, max(retry.remaining, 0.001))
+                coordinator_errors = COORDINATOR_ERRORS.intersection(messages.error_codes(response))
                 if not coordinator_errors:
                     return response
-                reason = code_name(min(coordinator_errors))
+                reason = format_error_code(min(coordinator_errors))
             except KafkaUnavailable as error:
-                if error.sent and not repeatable:
+                if error.sent and not idempotent:
                     raise
                 reason = str(error)
-                if retry.left > 0:
+                if retry.remaining > 0:
                     with suppress(KafkaUnavailable, TimeoutError):
-                        async with asyncio.timeout(retry.left):
+                        async with asyncio.timeout(retry.remaining):
                             await self.refresh()
             self._coordinators.pop(cache_key, None)
-            await retry.pause()
+            await retry.back_off()
         raise KafkaUnavailable(
             f"{self._name}: the coordinator of {key} did not answer {request.name} in "
             f"time: {reason}",
-            sent=repeatable,
+            sent=idempotent,
         )
 
     async def _find_coordinator(self, is_group: bool, key: str, seconds: float) -> int:
         """Look up and cache a coordinator. Raises `KafkaUnavailable` while there is none."""
-        request = messages.find_coordinator(key, of_group=is_group)
+        request = messages.find_coordinator(key, is_group=is_group)
         try:
-            response = await self._metadata.ask_anyone(request, seconds)
+            response = await self._metadata.request_any_broker(request, seconds)
         except KafkaUnavailable as error:
             raise KafkaUnavailable(str(error), sent=False) from error
-        if response.error_code in COORDINATOR_MOVES:
+        if response.error_code in COORDINATOR_ERRORS:
             message = f"{self._name}: {key} currently has no coordinator"
-            raise KafkaUnavailable(f"{message}: {code_name(response.error_code)}", sent=False)
+            raise KafkaUnavailable(
+                f"{message}: {format_error_code(response.error_code)}", sent=False
+            )
         if response.error_code:
             raise RequestRefused(response.error_code, f"{self._name}: looking for {key}")
         node: int = response.coordinator_id
         if not is_group and not self._state_partitions:
             with suppress(RequestRefused):  # without the ACL, each id is looked up separately
                 self._state_partitions = len((await self.topic(TRANSACTION_STATE)).partitions)
-        self._coordinators[self._place(is_group, key)] = node
+        self._coordinators[self._coordinator_key(is_group, key)] = node
         return node
 
-    def _place(self, is_group: bool, key: str) -> tuple[bool, int | str]:
+    def _coordinator_key(self, is_group: bool, key: str) -> tuple[bool, int | str]:
         """Return the cache key: an id's `__transaction_state` partition if known, else `key`."""
         if is_group or not self._state_partitions:
             return is_group, key
-        return is_group, _hash(key) % self._state_partitions
+        return is_group, _java_string_hash(key) % self._state_partitions
 
     # Topics.
 
-    async def partitions_of(self, topic: str) -> Sequence[int]:
+    async def get_partitions(self, topic: str) -> Sequence[int]:
         """Return a topic's partition numbers, from the cache if possible.
 
         Brokers that auto-create topics do so now. Raises `RequestRefused` with
         UNKNOWN_TOPIC_OR_PARTITION if the topic is missing.
         """
-        return await self._metadata.partitions_of(topic)
+        return await self._metadata.get_partitions(topic)
 
-    def partitions_at_hand(self, topic: str) -> Sequence[int] | None:
+    def cached_partitions(self, topic: str) -> Sequence[int] | None:
         """Return a topic's cached partition numbers, or None if a fetch is needed."""
-        return self._metadata.partitions_at_hand(topic)
+        return self._metadata.cached_partitions(topic)
 
     def leader(self, topic: str, partition: int) -> int | None:
         """Return the cached leader of a partition, or None if it has none."""
@@ -273,29 +298,31 @@ class Cluster:
         late and abort the transaction started after the second.
         """
         request = messages.init_producer_id(transactional_id, timeout_ms)
-        retry = Patience(self.request_timeout if seconds is None else seconds)
+        retry = RequestRetryBudget(self.request_timeout if seconds is None else seconds)
         operation = f"{self._name}: InitProducerId of {transactional_id}"
         while True:
-            response = await self._ask_coordinator(
-                False, transactional_id, request, retry.left, repeatable=False
+            response = await self._request_coordinator(
+                False, transactional_id, request, retry.remaining, idempotent=False
             )
             if not response.error_code:
                 return Producer(response.producer_id, response.producer_epoch)
-            if response.error_code != Code.CONCURRENT_TRANSACTIONS:
+            if response.error_code != KafkaErrorCode.CONCURRENT_TRANSACTIONS:
                 raise RequestRefused(response.error_code, operation)
-            if not await retry.pause():
-                raise KafkaUnavailable(f"{operation}: {code_name(response.error_code)}", sent=False)
+            if not await retry.back_off():
+                raise KafkaUnavailable(
+                    f"{operation}: {format_error_code(response.error_code)}", sent=False
+                )
 
     async def describe(
         self, transactional_id: str, seconds: float | None = None
     ) -> Described | None:
         """Return the coordinator's state for a transactional id, or None if the id is unknown."""
         request = messages.describe_transactions([transactional_id])
-        response = await self.ask_coordinator(transactional_id, request, seconds)
+        response = await self.request_coordinator(transactional_id, request, seconds)
         ((code, _, state, timeout_ms, started_ms, producer_id, epoch, topics),) = (
             response.transaction_states
         )
-        if code == Code.TRANSACTIONAL_ID_NOT_FOUND:
+        if code == KafkaErrorCode.TRANSACTIONAL_ID_NOT_FOUND:
             return None
         if code:
             raise RequestRefused(code, f"{self._name}: DescribeTransactions of {transactional_id}")
@@ -303,7 +330,7 @@ class Cluster:
         return Described(state, Producer(producer_id, epoch), timeout_ms, started_ms, partitions)
 
 
-async def _all(calls: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
+async def _gather_or_cancel(calls: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
     """Run the calls concurrently. If one raises, cancel the others and wait for them."""
     tasks = [asyncio.ensure_future(call) for call in calls]
     try:
@@ -315,17 +342,21 @@ async def _all(calls: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
 
 
 @lru_cache(maxsize=1024)
-def _hash(text: str) -> int:
+def _java_string_hash(text: str) -> int:
     """Compute Kafka's `Utils.abs(String.hashCode())` for ASCII text.
 
     The minimum int32, which has no positive counterpart, maps to 0.
     """
     encoded = text.encode()
-    value = sum(map(mul, encoded, _powers(len(encoded)))) % 2**32
+    value = sum(map(mul, encoded, _hash_multipliers(len(encoded)))) % 2**32
     return min(value, 2**32 - value) % 2**31
 
 
 @lru_cache(maxsize=256)
-def _powers(length: int) -> Sequence[int]:
+def _hash_multipliers(length: int) -> Sequence[int]:
     """Return the multiplier of each character position. Most ids have the same length."""
     return [pow(31, exponent, 2**32) for exponent in reversed(range(length))]
+
+
+# Aliases for the names of earlier releases.
+Cluster = KafkaCluster

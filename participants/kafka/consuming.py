@@ -30,21 +30,21 @@ from syncpoint.coordinator.errors import (
     did_you_mean,
     one_line,
 )
-from syncpoint.coordinator.runtime.idle import IDLE_SECONDS_MOST
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, retry_level
-from syncpoint.coordinator.transaction.decorator import another_attempt_may_help, pause_before
+from syncpoint.coordinator.runtime.idle import MAX_IDLE_SECONDS
+from syncpoint.coordinator.runtime.logs import describe_error_type, log_event, retry_level
+from syncpoint.coordinator.transaction.decorator import backoff_delay, is_retryable
 from syncpoint.participants.kafka.connections import KafkaUnavailable
-from syncpoint.participants.kafka.group_offsets import stable_offsets
-from syncpoint.participants.kafka.offsets import Group
+from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.offsets import GroupMembership
 from syncpoint.participants.kafka.participant import Kafka
-from syncpoint.participants.kafka.refusals import NoMember
+from syncpoint.participants.kafka.refusals import GroupMembershipLost
 
 logger = logging.getLogger("syncpoint.consumer")
 
-POLL_SECONDS = 0.5
-RECORDS_MAX = 100
+POLL_TIMEOUT = 0.5
+MAX_POLL_RECORDS = 100
 
-Handle = Callable[[ConsumerRecord], Awaitable[object]]
+RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
 
 
 class Consumer:
@@ -90,8 +90,8 @@ class Consumer:
         if start not in ("earliest", "latest"):
             raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
         self._coordinator = coordinator
-        self._events = events
-        self._topics = _checked_topics(topics)
+        self._kafka = events
+        self._topics = _validate_topics(topics)
         self._group = group
         self._timeout = timeout
         self._options = {
@@ -101,14 +101,14 @@ class Consumer:
             "enable_auto_commit": False,
             "isolation_level": "read_committed",
         }
-        self._options |= _checked_options(options, self._options)
-        self._options.setdefault("connections_max_idle_ms", int(IDLE_SECONDS_MOST * 1000))
+        self._options |= _validate_options(options, self._options)
+        self._options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
         self._is_running = False
-        self._membership: Group | None = None
-        self._next: dict[TopicPartition, int | None] = {}
+        self._membership: GroupMembership | None = None
+        self._next_offsets: dict[TopicPartition, int | None] = {}
         """First unprocessed offset of each assigned partition, or None if it must be fetched."""
 
-    async def run(self, handle: Handle) -> NoReturn:
+    async def run(self, handle: RecordHandler) -> NoReturn:
         """Handle records until cancelled or until `handle` raises.
 
         The records of a partition are handled one at a time, in order. After a transient abort the
@@ -136,14 +136,14 @@ class Consumer:
         finally:
             self._is_running = False
 
-    async def _run(self, handle: Handle) -> NoReturn:
+    async def _run(self, handle: RecordHandler) -> NoReturn:
         consumer = AIOKafkaConsumer(**self._options)
         await consumer.start()
         try:
-            consumer.subscribe(self._topics, listener=_Listener(self, consumer))
+            consumer.subscribe(self._topics, listener=_RebalanceListener(self, consumer))
             while True:
                 batches = await consumer.getmany(
-                    timeout_ms=int(POLL_SECONDS * 1000), max_records=RECORDS_MAX
+                    timeout_ms=int(POLL_TIMEOUT * 1000), max_records=MAX_POLL_RECORDS
                 )
                 membership = self._membership
                 for partition, records in batches.items():
@@ -158,48 +158,54 @@ class Consumer:
             consumer: The underlying aiokafka consumer.
             partitions: All partitions now assigned to this member.
         """
-        self._membership = Group.of(consumer)
-        self._next = dict.fromkeys(partitions)
+        self._membership = GroupMembership.from_argument(consumer)
+        self._next_offsets = dict.fromkeys(partitions)
 
     def revoked(self) -> None:
         """Clear the partition assignment. Called on a rebalance."""
-        self._membership, self._next = None, {}
+        self._membership, self._next_offsets = None, {}
 
     async def _handle_all(
         self,
-        handle: Handle,
-        membership: Group | None,
+        handle: RecordHandler,
+        membership: GroupMembership | None,
         partition: TopicPartition,
         records: Iterable[ConsumerRecord],
     ) -> None:
         """Handle records in order while the partition stays assigned to this member."""
         for record in records:
             while membership is not None:
-                next_offset = await self._following(partition, membership)
+                next_offset = await self._next_offset(partition, membership)
                 if next_offset is None or record.offset < next_offset:
                     break  # reassigned, or already processed
                 await self._handle_one(handle, membership, partition, record)
 
-    async def _following(self, partition: TopicPartition, membership: Group) -> int | None:
+    async def _next_offset(
+        self, partition: TopicPartition, membership: GroupMembership
+    ) -> int | None:
         """Return the first unprocessed offset once stable, or None if the partition is lost."""
         failures = 0
-        while membership is self._membership and partition in self._next:
-            known = self._next[partition]
+        while membership is self._membership and partition in self._next_offsets:
+            known = self._next_offsets[partition]
             if known is not None:
                 return known
             try:
-                cluster = await self._events.cluster()
-                stable = await stable_offsets(cluster, self._group, [partition])
+                cluster = await self._kafka.cluster()
+                stable = await fetch_stable_offsets(cluster, self._group, [partition])
             except KafkaUnavailable as error:
                 failures += 1
-                await self._pause(partition, failures, error)
+                await self._back_off(partition, failures, error)
             else:
                 if membership is self._membership:
-                    self._next[partition] = stable[partition]
+                    self._next_offsets[partition] = stable[partition]
         return None
 
     async def _handle_one(
-        self, handle: Handle, membership: Group, partition: TopicPartition, record: ConsumerRecord
+        self,
+        handle: RecordHandler,
+        membership: GroupMembership,
+        partition: TopicPartition,
+        record: ConsumerRecord,
     ) -> None:
         """Handle one record, retrying until it commits or the partition is lost."""
         failures = 0
@@ -213,35 +219,37 @@ class Consumer:
                             "`async def`"
                         )
                     await handling
-                    await self._events.send_offsets({partition: record.offset + 1}, membership)
-            except NoMember as error:
+                    await self._kafka.send_offsets({partition: record.offset + 1}, membership)
+            except GroupMembershipLost as error:
                 failures += 1  # wait until the consumer notices that it lost the partition
-                await self._pause(partition, failures, error)
+                await self._back_off(partition, failures, error)
             except OutcomeUnknown:
-                self._next[partition] = None  # the stable offset will reveal the outcome
+                self._next_offsets[partition] = None  # the stable offset will reveal the outcome
                 return
             except Exception as error:
-                if not another_attempt_may_help(error):
+                if not is_retryable(error):
                     raise
                 failures += 1
-                await self._pause(partition, failures, error)
+                await self._back_off(partition, failures, error)
             else:
-                self._next[partition] = record.offset + 1
+                self._next_offsets[partition] = record.offset + 1
                 return
 
-    async def _pause(
+    async def _back_off(
         self, partition: TopicPartition, failures: int, error: TransactionError | Exception
     ) -> None:
-        reason = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
+        reason = (
+            one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
+        )
         partition_name = f"{partition.topic}/{partition.partition}"
         fields = {"group": self._group, "partition": partition_name, "reason": reason}
         level = retry_level(failures)
         message = "group %s is retrying %s: %s"
         log_event(logger, level, "consumer-retries", message, *fields.values(), **fields)
-        await asyncio.sleep(pause_before(failures))
+        await asyncio.sleep(backoff_delay(failures))
 
 
-def _checked_topics(topics: object) -> list[str]:
+def _validate_topics(topics: object) -> list[str]:
     names = [topics] if isinstance(topics, str) else topics
     names = list(names) if isinstance(names, Iterable) else []
     if not names or not all(isinstance(name, str) and name for name in names):
@@ -249,7 +257,7 @@ def _checked_topics(topics: object) -> list[str]:
     return names
 
 
-def _checked_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
+def _validate_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
     known = set(inspect.signature(AIOKafkaConsumer).parameters) - {"topics", "loop"}
     for name in given:
         if name in reserved:
@@ -264,13 +272,13 @@ def _checked_options(given: dict[str, Any], reserved: Collection[str]) -> dict[s
     return given
 
 
-class _Listener(ConsumerRebalanceListener):  # type: ignore[misc]
+class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
     def __init__(self, consumer: Consumer, client: AIOKafkaConsumer) -> None:
         self._consumer = consumer
-        self._of = client
+        self._client = client
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
         self._consumer.revoked()
 
     async def on_partitions_assigned(self, assigned: Any) -> None:
-        self._consumer.assigned(self._of, assigned)
+        self._consumer.assigned(self._client, assigned)

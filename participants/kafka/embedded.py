@@ -13,22 +13,27 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from syncpoint.coordinator.embedded.server import START_SECONDS_MAX, Server, Servers, free_ports
+from syncpoint.coordinator.embedded.server import (
+    MAX_START_SECONDS,
+    ClusterNode,
+    EmbeddedCluster,
+    free_ports,
+)
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka import bootstrap
 from syncpoint.participants.kafka.java import java_command
-from syncpoint.participants.kafka.properties import Place, new_cluster_id, server_properties
+from syncpoint.participants.kafka.properties import BrokerPorts, new_cluster_id, server_properties
 
-_POLL_SECONDS = 0.02
-_ANSWER_SECONDS_MAX = 5.0
+_POLL_INTERVAL = 0.02
+_REQUEST_TIMEOUT = 5.0
 
 
-class Broker(Server):
+class Broker(ClusterNode):
     """One node of `Brokers`, acting as both broker and controller."""
 
     def _configure(self, settings: Mapping[str, str]) -> None:
         lines = (f"{name}={value}\n" for name, value in settings.items())
-        (self._folder / "properties").write_text("".join(lines))
+        (self._directory / "properties").write_text("".join(lines))
 
     def _format(self, command: Sequence[str], cluster_id: str) -> subprocess.Popen[bytes]:
         return self._run(
@@ -36,7 +41,7 @@ class Broker(Server):
         )
 
 
-class Brokers(Servers[Broker]):
+class Brokers(EmbeddedCluster[Broker]):
     """An embedded Kafka cluster. Methods block: from asyncio, use `asyncio.to_thread`.
 
     With three or more brokers, topics have three replicas, of which two must be in sync. Topics are
@@ -81,26 +86,26 @@ class Brokers(Servers[Broker]):
         Raises:
             ConfigurationError: The broker rejected the topic, or no leader was elected in time.
         """
-        dotted = {key.replace("_", "."): _value(value) for key, value in settings.items()}
+        dotted = {key.replace("_", "."): _format_property(value) for key, value in settings.items()}
         running = [broker for broker in self.each if broker.is_running]
         port = running[0].port
-        bootstrap.create_topic(port, name, partitions, dotted, START_SECONDS_MAX)
-        deadline = time.monotonic() + START_SECONDS_MAX
+        bootstrap.create_topic(port, name, partitions, dotted, MAX_START_SECONDS)
+        deadline = time.monotonic() + MAX_START_SECONDS
         for broker in running:
-            while bootstrap.leaderless(broker.port, name, _ANSWER_SECONDS_MAX):
+            while bootstrap.is_leaderless(broker.port, name, _REQUEST_TIMEOUT):
                 if time.monotonic() > deadline:
                     raise ConfigurationError(f"topic {name!r} gets no leader: {broker.complaint()}")
-                time.sleep(_POLL_SECONDS)
+                time.sleep(_POLL_INTERVAL)
         return name
 
     def prepare(self) -> None:
         if self._java is None:
             self._java = java_command(_run_once)
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         assert self._java is not None
         ports = free_ports(2 * len(self.each))
-        nodes = [Place(member.number, ports.pop(), ports.pop()) for member in self.each]
+        nodes = [BrokerPorts(member.number, ports.pop(), ports.pop()) for member in self.each]
         for broker, node in zip(self.each, nodes, strict=True):
             broker.port = node.port
             broker._configure({**server_properties(node, nodes), **self.settings})
@@ -121,7 +126,7 @@ class Brokers(Servers[Broker]):
         running = [broker for broker in self.each if broker.is_running or broker in servers]
         expected = {broker.number for broker in running}
         for broker in running:
-            broker.wait_until(partial(_knows, broker, expected), deadline, "Kafka broker")
+            broker.wait_until(partial(_sees_brokers, broker, expected), deadline, "Kafka broker")
 
 
 def _run_once(command: Sequence[str], java_option: str) -> None:
@@ -131,12 +136,12 @@ def _run_once(command: Sequence[str], java_option: str) -> None:
             raise ConfigurationError("the broker that was to record its classes did not stop")
 
 
-def _knows(broker: Broker, expected: set[int]) -> bool:
+def _sees_brokers(broker: Broker, expected: set[int]) -> bool:
     """Return whether the broker lists all `expected` nodes. An open port does not imply that."""
     with suppress(OSError):
-        return set(bootstrap.listed_brokers(broker.port, _ANSWER_SECONDS_MAX)) >= expected
+        return set(bootstrap.list_brokers(broker.port, _REQUEST_TIMEOUT)) >= expected
     return False
 
 
-def _value(value: object) -> str:
+def _format_property(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)

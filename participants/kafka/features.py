@@ -9,21 +9,28 @@ from collections.abc import Mapping
 from io import BytesIO
 from typing import NamedTuple
 
-from syncpoint.participants.kafka.forms import INT16, INT32, TEXT, message, read_varint, skip_tags
-from syncpoint.participants.kafka.wire import Form
+from syncpoint.participants.kafka.forms import (
+    INT16,
+    INT32,
+    TEXT,
+    define_message,
+    read_varint,
+    skip_tags,
+)
+from syncpoint.participants.kafka.wire import MessageCodec
 
 TRANSACTION_VERSION = "transaction.version"
 """From level 2, each transaction of a transactional id has its own epoch (KIP-890)."""
 
-_FINALIZED = 2
+_FINALIZED_FEATURES_TAG = 2
 
 
-class Features(NamedTuple):
+class FeaturesResponse(NamedTuple):
     error_code: int
     levels: Mapping[str, int]
 
 
-def _read(response: bytes) -> Features:
+def _decode_features(response: bytes) -> FeaturesResponse:
     stream = BytesIO(response)
     stream.seek(INT32.size)  # correlation id
     (code,) = INT16.unpack(stream.read(INT16.size))
@@ -35,14 +42,23 @@ def _read(response: bytes) -> Features:
     for _ in range(read_varint(stream)):
         tag, size = read_varint(stream), read_varint(stream)
         content = BytesIO(stream.read(size))
-        if tag == _FINALIZED:
+        if tag == _FINALIZED_FEATURES_TAG:
             for _ in range(read_varint(content) - 1):
                 name = content.read(read_varint(content) - 1).decode()
                 (levels[name],) = INT16.unpack(content.read(INT16.size))
                 content.seek(INT16.size, 1)
                 skip_tags(content)
-    return Features(code, levels)
+    return FeaturesResponse(code, levels)
 
 
-_asked = message(18, 3, {"client_software_name": TEXT, "client_software_version": TEXT}, {})
-FEATURES = Form(_asked.key, _asked.version, _asked.write, _read, is_flexible=True, throttle=None)
+_api_versions = define_message(
+    18, 3, {"client_software_name": TEXT, "client_software_version": TEXT}, {}
+)
+FEATURES = MessageCodec(
+    _api_versions.key,
+    _api_versions.version,
+    _api_versions.write,
+    _decode_features,
+    is_flexible=True,
+    throttle_offset=None,
+)

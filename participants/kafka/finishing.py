@@ -28,8 +28,8 @@ from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
-    Ending,
-    EndingKind,
+    BranchOutcome,
+    BranchOutcomeKind,
     LogId,
     MemberId,
     TransactionId,
@@ -37,36 +37,36 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from syncpoint.coordinator.participant import Send
+from syncpoint.coordinator.participant import SendRequest
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import Channel
+from syncpoint.participants.kafka.channel import BrokerConnection
 from syncpoint.participants.kafka.cluster import (
     TRANSACTION_STATE,
-    Cluster,
+    KafkaCluster,
     KafkaUnavailable,
     RequestRefused,
 )
-from syncpoint.participants.kafka.ids import Ids
-from syncpoint.participants.kafka.messages import Code, Request, code_name
-from syncpoint.participants.kafka.patience import Patience
+from syncpoint.participants.kafka.ids import TransactionalIdPool
+from syncpoint.participants.kafka.messages import KafkaErrorCode, KafkaRequest, format_error_code
+from syncpoint.participants.kafka.patience import RequestRetryBudget
 from syncpoint.participants.kafka.replies import (
     FENCE_TIMEOUT_MS,
-    Described,
-    Fate,
-    Meaning,
-    Producer,
-    evidence,
+    EndTxnResult,
+    KafkaTransactionStatus,
+    ProducerIdAndEpoch,
+    TransactionDescription,
+    classify_end_txn,
+    format_evidence,
     may_still_write,
-    read_end,
-    read_state,
-    right_needed,
+    required_acl,
+    transaction_status,
 )
 
 OPEN_STATE = "Ongoing"
-_DIGITS = re.compile("[0-9a-f]{16}")
+_POOLED_ID_SUFFIX = re.compile("[0-9a-f]{16}")
 
 
-class Written(msgspec.Struct, frozen=True, array_like=True):
+class WrittenRange(msgspec.Struct, frozen=True, array_like=True):
     """The records a branch wrote to one partition: first offset (-1 if unknown) and count."""
 
     topic: str
@@ -75,7 +75,7 @@ class Written(msgspec.Struct, frozen=True, array_like=True):
     count: int
 
 
-_USED_AGAIN = b"\xc1"
+_POOLED_ID_MARKER = b"\xc1"
 """Prefix of the token of a branch with a pooled id.
 
 The byte is invalid MessagePack, so a release without id pooling leaves the branch to other
@@ -83,12 +83,12 @@ processes instead of looking for it under its Xid.
 """
 
 
-class BranchToken(msgspec.Struct, frozen=True, array_like=True):
+class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
     """The data in a vote that lets any process finish the branch."""
 
     producer_id: int
     epoch: int
-    written: tuple[Written, ...] = ()
+    written: tuple[WrittenRange, ...] = ()
     groups: tuple[str, ...] = ()
     """The consumer groups whose offsets it commits."""
     transactional_id: str = ""
@@ -100,170 +100,182 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.written or self.groups)
 
     @property
-    def producer(self) -> Producer:
-        return Producer(self.producer_id, self.epoch)
+    def producer(self) -> ProducerIdAndEpoch:
+        return ProducerIdAndEpoch(self.producer_id, self.epoch)
 
     def encode(self) -> bytes:
         encoded = msgspec.msgpack.encode(self)
-        return _USED_AGAIN + encoded if self.transactional_id else encoded
+        return _POOLED_ID_MARKER + encoded if self.transactional_id else encoded
 
     @classmethod
-    def decode(cls, token: bytes) -> BranchToken | None:
+    def decode(cls, token: bytes) -> KafkaBranchToken | None:
         """Decode a token. Returns None for an empty one, as on a branch found by recovery."""
         if not token:
             return None
         try:
-            return msgspec.msgpack.decode(token.removeprefix(_USED_AGAIN), type=cls)
+            return msgspec.msgpack.decode(token.removeprefix(_POOLED_ID_MARKER), type=cls)
         except msgspec.DecodeError as error:
             raise ProtocolError(f"{token!r} is not a token of a Kafka branch") from error
 
 
-def id_of(branch: Branch, token: BranchToken | None) -> str:
+def get_transactional_id(branch: Branch, token: KafkaBranchToken | None) -> str:
     """Return a branch's transactional id: the pooled id in its token, or else its Xid."""
     return (token.transactional_id if token is not None else "") or str(branch.xid)
 
 
-class _End(NamedTuple):
+class _EndTxnOutcome(NamedTuple):
     """A finished transaction's status, with the id's state and the EndTxn code if relevant."""
 
-    fate: Fate
-    described: Described | None = None
+    status: KafkaTransactionStatus
+    description: TransactionDescription | None = None
     code: int | None = None
 
 
-class Finisher:
+class KafkaBranchCompleter:
     """Runs phase two and recovery for Kafka. Methods are idempotent and may run concurrently.
 
     They raise `KafkaUnavailable` if the call may be retried. If an operator must act first, they
     raise `ConfigurationError`, or `RequestRefused` naming the missing ACL.
     """
 
-    def __init__(self, name: str, cluster: Cluster, id_pool: Ids | None = None) -> None:
+    def __init__(
+        self, name: str, cluster: KafkaCluster, id_pool: TransactionalIdPool | None = None
+    ) -> None:
         self._name = name
         self._cluster = cluster
-        self._ids = id_pool
-        self._unchecked: set[BranchId] = set()
+        self._id_pool = id_pool
+        self._unverified: set[BranchId] = set()
 
-    async def commit(self, branch: Branch, *, recent: bool) -> Ending:
+    async def commit(self, branch: Branch, *, recent: bool) -> BranchOutcome:
         """Commit a branch. Returns FINISHED only if the coordinator confirms the commit.
 
         Unless the branch is `recent`, also verify that its records still exist: an open transaction
         does not protect records from retention, and the commit succeeds regardless.
         """
-        token = await self._token(branch)
-        transactional_id = id_of(branch, token)
+        token = await self._find_token(branch)
+        transactional_id = get_transactional_id(branch, token)
         saved = None if token is None else token.producer
         if token is not None and not recent:
             description = await self._cluster.describe(transactional_id)
-            if description is not None and _fate(description, token) is Fate.OPEN:
-                self._unchecked.add(branch.id)  # only if still open: committed records may expire
-                await self._need_leaders(description.partitions, fresh=True)
-        outcome = await self._end(transactional_id, token, commit=True, fresh=not recent)
-        if outcome.fate is Fate.PASSED:
+            if (
+                description is not None
+                and _status_for_token(description, token) is KafkaTransactionStatus.OPEN
+            ):
+                self._unverified.add(branch.id)  # only if still open: committed records may expire
+                await self._require_leaders(description.partitions, fresh=True)
+        outcome = await self._end_transaction(
+            transactional_id, token, commit=True, fresh=not recent
+        )
+        if outcome.status is KafkaTransactionStatus.SUPERSEDED:
             return FINISHED
-        if outcome.fate is not Fate.COMMITTED:
-            return _against_commit(transactional_id, saved, outcome)
-        if token is not None and branch.id in self._unchecked:
-            lost = await self._lost(token)
-            self._unchecked.discard(branch.id)
+        if outcome.status is not KafkaTransactionStatus.COMMITTED:
+            return _heuristic_commit_failure(transactional_id, saved, outcome)
+        if token is not None and branch.id in self._unverified:
+            lost = await self._describe_lost_records(token)
+            self._unverified.discard(branch.id)
             if lost:
                 conclusion = (
                     "it is committed, but some of its records were deleted before they were "
                     f"read: {lost}"
                 )
-                details = evidence(
-                    transactional_id, saved, outcome.described, outcome.code, conclusion
+                details = format_evidence(
+                    transactional_id, saved, outcome.description, outcome.code, conclusion
                 )
-                return Ending(EndingKind.HEURISTIC_HAZARD, details)
-        self._cluster.forget(transactional_id)
+                return BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, details)
+        self._cluster.evict_coordinator(transactional_id)
         return FINISHED
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
+    def commit_nowait(self, branch: Branch) -> SendRequest | None:
         """Return a fast-path commit for a branch that recently voted here, or None if unavailable.
 
         It sends EndTxn on an existing connection, and reports FINISHED, or None if the caller must
         fall back to `commit`.
         """
-        token = BranchToken.decode(branch.token)
+        token = KafkaBranchToken.decode(branch.token)
         if token is None:
             return None
-        if not self._are_led(token):
+        if not self._has_cached_leaders(token):
             return None
-        transactional_id = id_of(branch, token)
+        transactional_id = get_transactional_id(branch, token)
         connection = self._cluster.connection_to(transactional_id)
         if connection is None:
             return None
         return partial(
-            self._send_commit, connection, _end_request(transactional_id, token, commit=True), token
+            self._send_commit,
+            connection,
+            _end_txn_request(transactional_id, token, commit=True),
+            token,
         )
 
     def _send_commit(
         self,
-        connection: Channel,
-        request: Request,
-        token: BranchToken,
-        on_done: Callable[[Ending | None], None],
+        connection: BrokerConnection,
+        request: KafkaRequest,
+        token: KafkaBranchToken,
+        on_done: Callable[[BranchOutcome | None], None],
     ) -> None:
         def on_response(response: asyncio.Future[Any]) -> None:
             error = response.exception()
             if isinstance(error, TimeoutError):
-                connection.hang_up()  # requests queued behind this one would time out too
-            is_done = error is None and response.result().error_code == Code.NONE
+                connection.abort()  # requests queued behind this one would time out too
+            is_done = error is None and response.result().error_code == KafkaErrorCode.NONE
             if is_done:
-                self._goes_on(token, response.result())
+                self._record_next_producer(token, response.result())
             on_done(FINISHED if is_done else None)
 
         until = asyncio.get_running_loop().time() + self._cluster.request_timeout
-        connection.ask(request, until).add_done_callback(on_response)
+        connection.send(request, until).add_done_callback(on_response)
 
-    async def roll_back(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         """Abort a branch whose abort has been decided, and fence its producer.
 
         Returns FINISHED for an id that the coordinator has never seen or has expired.
         """
-        token = await self._token(branch)
-        transactional_id = id_of(branch, token)
+        token = await self._find_token(branch)
+        transactional_id = get_transactional_id(branch, token)
         saved = None if token is None else token.producer
         description = await self._cluster.describe(transactional_id)
         if description is None:
             return FINISHED
         if token is not None and token.transactional_id:
-            return await self._abort(token, description)
-        status = read_state(description, saved)
-        if status is Fate.COMMITTED:
+            return await self._abort_pooled(token, description)
+        status = transaction_status(description, saved)
+        if status is KafkaTransactionStatus.COMMITTED:
             conclusion = "it was committed although the decision is to abort"
-            details = evidence(transactional_id, saved, description, None, conclusion)
-            return Ending(EndingKind.HEURISTIC_COMMIT, details)
-        await self._need_leaders(description.partitions, fresh=True)
-        await self._need_coordinators(() if token is None else token.groups, fresh=True)
+            details = format_evidence(transactional_id, saved, description, None, conclusion)
+            return BranchOutcome(BranchOutcomeKind.HEURISTIC_COMMIT, details)
+        await self._require_leaders(description.partitions, fresh=True)
+        await self._require_group_coordinators(() if token is None else token.groups, fresh=True)
         await self._fence(transactional_id, saved, status, description)
-        self._cluster.forget(transactional_id)
+        self._cluster.evict_coordinator(transactional_id)
         return FINISHED
 
-    async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
+    async def resolve_last_resource(self, branch: Branch, *, commit: bool) -> Verdict:
         """Commit or abort a last resource if it is still open, and return the actual outcome.
 
         The coordinator serializes commits and aborts, so all callers agree. ABORT is returned only
         after the id is fenced. Raises `ConfigurationError` if a foreign producer has overwritten
         the outcome.
         """
-        token = await self._token(branch)
-        transactional_id = id_of(branch, token)
+        token = await self._find_token(branch)
+        transactional_id = get_transactional_id(branch, token)
         saved = None if token is None else token.producer
-        outcome = await self._end(transactional_id, token, commit=commit, fresh=not commit)
-        match outcome.fate:
-            case Fate.COMMITTED:
-                self._cluster.forget(transactional_id)
+        outcome = await self._end_transaction(
+            transactional_id, token, commit=commit, fresh=not commit
+        )
+        match outcome.status:
+            case KafkaTransactionStatus.COMMITTED:
+                self._cluster.evict_coordinator(transactional_id)
                 return Verdict.COMMIT
-            case Fate.PASSED:
+            case KafkaTransactionStatus.SUPERSEDED:
                 raise KafkaUnavailable(
                     f"{self._name}: the decision log knows how {transactional_id} ended"
                 )
-            case Fate.ABORTED if token is not None and token.transactional_id:
+            case KafkaTransactionStatus.ABORTED if token is not None and token.transactional_id:
                 return Verdict.ABORT  # the abort already bumped the epoch
-            case Fate.ABORTED | Fate.FENCED:
-                await self._fence(transactional_id, saved, outcome.fate, outcome.described)
-                self._cluster.forget(transactional_id)
+            case KafkaTransactionStatus.ABORTED | KafkaTransactionStatus.FENCED:
+                await self._fence(transactional_id, saved, outcome.status, outcome.description)
+                self._cluster.evict_coordinator(transactional_id)
                 return Verdict.ABORT
         conclusion = (
             "its outcome can no longer be determined. Find out who else uses ids that begin with "
@@ -271,7 +283,7 @@ class Finisher:
         )
         raise ConfigurationError(
             f"{self._name}: "
-            f"{evidence(transactional_id, saved, outcome.described, outcome.code, conclusion)}"
+            f"{format_evidence(transactional_id, saved, outcome.description, outcome.code, conclusion)}"
         )
 
     async def recover(self, log: LogId) -> list[Branch]:
@@ -282,79 +294,86 @@ class Finisher:
         Brokers silently omit ids that the principal may not describe and ids in leaderless
         partitions, and an id whose coordinator moves may be missed. All three cases are checked.
         """
-        await self._check_right(log)
+        await self._check_describe_acl(log)
         leaders_before = await self._state_leaders()
-        responses = await self._cluster.ask_every_broker(
+        responses = await self._cluster.request_all_brokers(
             lambda: messages.list_transactions([OPEN_STATE])
         )
         branches: list[Branch] = []
         pooled_ids: set[str] = set()
         for response in responses:
-            if response.error_code in messages.COORDINATOR_MOVES:
+            if response.error_code in messages.COORDINATOR_ERRORS:
                 raise KafkaUnavailable(
                     f"{self._name} does not list its transactions yet: "
-                    f"{code_name(response.error_code)}"
+                    f"{format_error_code(response.error_code)}"
                 )
             if response.error_code:
                 raise RequestRefused(response.error_code, f"{self._name}: ListTransactions")
             names = [name for name, *_ in response.transaction_states]
             xids = map(Xid.parse, names)
             branches += [Branch(xid, self._name) for xid in xids if xid and xid.log == log]
-            pooled_ids |= {name for name in names if is_used_again(name, log)}
+            pooled_ids |= {name for name in names if is_pooled_id(name, log)}
         if leaders_before != await self._state_leaders():
             raise KafkaUnavailable(
                 f"{self._name}: transaction coordinators moved during the listing"
             )
-        return branches + await self._noted(pooled_ids, log)
+        return branches + await self._pooled_branches(pooled_ids, log)
 
-    async def _noted(self, transactional_ids: Collection[str], log: LogId) -> list[Branch]:
+    async def _pooled_branches(
+        self, transactional_ids: Collection[str], log: LogId
+    ) -> list[Branch]:
         """Return the branches assigned to these pooled ids. Call after listing the ids as open.
 
         If an id was reassigned in between, the later branch is returned, which is or will be open.
         An id without an assignment, for example after restoring an old backup of the log, gets a
         placeholder Xid that the log treats as forgotten, so that an operator decides.
         """
-        if self._ids is None:
+        if self._id_pool is None:
             return []
         assignments = {
-            entry.transactional_id: entry for entry in await self._ids.uses(transactional_ids)
+            entry.transactional_id: entry
+            for entry in await self._id_pool.get_assignments(transactional_ids)
         }
         branches = []
         for name in sorted(transactional_ids):
             assignment = assignments.get(name)
             if assignment is not None:
-                token = BranchToken(assignment.producer_id, assignment.epoch, transactional_id=name)
+                token = KafkaBranchToken(
+                    assignment.producer_id, assignment.epoch, transactional_id=name
+                )
                 branches.append(Branch(assignment.branch, self._name, token.encode()))
                 continue
             description = await self._cluster.describe(name)
             if description is not None and description.state == OPEN_STATE:
                 producer = description.producer
-                token = BranchToken(producer.producer_id, producer.epoch, transactional_id=name)
-                branches.append(Branch(unknown_branch(name, log), self._name, token.encode()))
+                token = KafkaBranchToken(
+                    producer.producer_id, producer.epoch, transactional_id=name
+                )
+                branches.append(Branch(placeholder_xid(name, log), self._name, token.encode()))
         return branches
 
-    async def located(self, branch: Branch) -> Branch:
+    async def with_token(self, branch: Branch) -> Branch:
         """Return the branch with a token filled in if it uses a pooled id."""
-        token = await self._token(branch)
+        token = await self._find_token(branch)
         return branch if token is None else replace(branch, token=token.encode())
 
-    async def _token(self, branch: Branch) -> BranchToken | None:
+    async def _find_token(self, branch: Branch) -> KafkaBranchToken | None:
         """Return the vote's token, or else one built from the branch's pooled id assignment."""
-        token = BranchToken.decode(branch.token)
-        if token is not None or self._ids is None:
+        token = KafkaBranchToken.decode(branch.token)
+        if token is not None or self._id_pool is None:
             return token
-        assignment = await self._ids.use_of(branch.xid)
+        assignment = await self._id_pool.find_assignment(branch.xid)
         if assignment is None:
             return None
-        return BranchToken(
+        return KafkaBranchToken(
             assignment.producer_id, assignment.epoch, transactional_id=assignment.transactional_id
         )
 
     # Completion.
 
-    async def _end(
-        self, transactional_id: str, token: BranchToken | None, *, commit: bool, fresh: bool
-    ) -> _End:
+    async def _end_transaction(
+        self, transactional_id: str, token: KafkaBranchToken | None, *, commit: bool, fresh: bool
+    ) -> _EndTxnOutcome:
         """Send EndTxn until the transaction is finished, by this call or earlier. Never OPEN.
 
         Unless `fresh`, cached leaders are trusted, since a process that has just written knows
@@ -362,77 +381,89 @@ class Finisher:
         """
         if token is None:
             description = await self._cluster.describe(transactional_id)
-            status = read_state(description, None)
-            if status is not Fate.OPEN or description is None:
-                return _End(status, description)
+            status = transaction_status(description, None)
+            if status is not KafkaTransactionStatus.OPEN or description is None:
+                return _EndTxnOutcome(status, description)
             saved, partitions = description.producer, list(description.partitions)
         else:
             saved = token.producer
             partitions = [(written.topic, written.partition) for written in token.written]
-            await self._need_coordinators(token.groups, fresh=fresh)
-        await self._need_leaders(partitions, fresh=fresh)
-        retry = Patience(self._cluster.request_timeout)
-        effective_token = token or BranchToken(saved.producer_id, saved.epoch)
-        request = _end_request(transactional_id, effective_token, commit=commit)
+            await self._require_group_coordinators(token.groups, fresh=fresh)
+        await self._require_leaders(partitions, fresh=fresh)
+        retry = RequestRetryBudget(self._cluster.request_timeout)
+        effective_token = token or KafkaBranchToken(saved.producer_id, saved.epoch)
+        request = _end_txn_request(transactional_id, effective_token, commit=commit)
         while True:
-            response = await self._cluster.ask_coordinator(transactional_id, request, retry.left)
+            response = await self._cluster.request_coordinator(
+                transactional_id, request, retry.remaining
+            )
             code = response.error_code
-            match read_end(code):
-                case Meaning.DONE:
-                    self._goes_on(effective_token, response)
-                    return _End(Fate.COMMITTED if commit else Fate.ABORTED)
-                case Meaning.REFUSED:
+            match classify_end_txn(code):
+                case EndTxnResult.DONE:
+                    self._record_next_producer(effective_token, response)
+                    return _EndTxnOutcome(
+                        KafkaTransactionStatus.COMMITTED
+                        if commit
+                        else KafkaTransactionStatus.ABORTED
+                    )
+                case EndTxnResult.UNAUTHORIZED:
                     raise RequestRefused(code, f"{self._name}: EndTxn of {transactional_id}")
-                case Meaning.LOOK:
+                case EndTxnResult.DESCRIBE:
                     description = await self._cluster.describe(transactional_id)
-                    status = _fate(description, effective_token)
-                    if await self._is_given_on(effective_token):
-                        status = Fate.PASSED
-                    if status is not Fate.OPEN:
-                        return _End(status, description, code)
-            if not await retry.pause():
+                    status = _status_for_token(description, effective_token)
+                    if await self._is_reassigned(effective_token):
+                        status = KafkaTransactionStatus.SUPERSEDED
+                    if status is not KafkaTransactionStatus.OPEN:
+                        return _EndTxnOutcome(status, description, code)
+            if not await retry.back_off():
                 raise KafkaUnavailable(
-                    f"{self._name}: EndTxn of {transactional_id}: {code_name(code)}"
+                    f"{self._name}: EndTxn of {transactional_id}: {format_error_code(code)}"
                 )
 
-    async def _abort(self, token: BranchToken, description: Described) -> Ending:
+    async def _abort_pooled(
+        self, token: KafkaBranchToken, description: TransactionDescription
+    ) -> BranchOutcome:
         """Abort a branch with a pooled id. EndTxn v5 also fences its producer."""
         transactional_id, saved = token.transactional_id, token.producer
         if description.producer == saved:
-            await self._need_leaders(description.partitions, fresh=True)
-        outcome = await self._end(transactional_id, token, commit=False, fresh=True)
-        if outcome.fate is not Fate.COMMITTED:
+            await self._require_leaders(description.partitions, fresh=True)
+        outcome = await self._end_transaction(transactional_id, token, commit=False, fresh=True)
+        if outcome.status is not KafkaTransactionStatus.COMMITTED:
             return FINISHED
         conclusion = "it was committed although the decision is to abort"
-        details = evidence(transactional_id, saved, outcome.described, outcome.code, conclusion)
-        return Ending(EndingKind.HEURISTIC_COMMIT, details)
+        details = format_evidence(
+            transactional_id, saved, outcome.description, outcome.code, conclusion
+        )
+        return BranchOutcome(BranchOutcomeKind.HEURISTIC_COMMIT, details)
 
-    def _goes_on(self, token: BranchToken, response: Any) -> None:
-        if token.transactional_id and self._ids is not None:
-            next_producer = Producer(response.producer_id, response.producer_epoch)
-            self._ids.goes_on(token.transactional_id, token.producer, next_producer)
+    def _record_next_producer(self, token: KafkaBranchToken, response: Any) -> None:
+        if token.transactional_id and self._id_pool is not None:
+            next_producer = ProducerIdAndEpoch(response.producer_id, response.producer_epoch)
+            self._id_pool.record_next_producer(
+                token.transactional_id, token.producer, next_producer
+            )
 
-    async def _is_given_on(self, token: BranchToken) -> bool:
-        if not token.transactional_id or self._ids is None:
+    async def _is_reassigned(self, token: KafkaBranchToken) -> bool:
+        if not token.transactional_id or self._id_pool is None:
             return False
-        return await self._ids.is_given_on(token.transactional_id, token.producer)
+        return await self._id_pool.is_reassigned(token.transactional_id, token.producer)
 
     async def _fence(
         self,
         transactional_id: str,
-        saved: Producer | None,
-        status: Fate,
-        description: Described | None,
+        saved: ProducerIdAndEpoch | None,
+        status: KafkaTransactionStatus,
+        description: TransactionDescription | None,
     ) -> None:
         """Abort any open transaction, and ensure that the saved producer cannot start another."""
-        if status is Fate.FENCED:
+        if status is KafkaTransactionStatus.FENCED:
             return
-        is_ended = status is Fate.ABORTED and description is not None
+        is_ended = status is KafkaTransactionStatus.ABORTED and description is not None
         if is_ended and description is not None and not may_still_write(description, saved):
             return
         await self._cluster.init_producer_id(transactional_id, FENCE_TIMEOUT_MS)
 
-    async def _need_leaders(self, partitions: Iterable[tuple[str, int]], *, fresh: bool) -> None:
+    async def _require_leaders(self, partitions: Iterable[tuple[str, int]], *, fresh: bool) -> None:
         """Raise `KafkaUnavailable` if a partition has no leader. Deleted topics need no marker."""
         for topic, partition in partitions:
             if not fresh and self._cluster.leader(topic, partition) is not None:
@@ -448,7 +479,7 @@ class Finisher:
                     "brokers"
                 )
 
-    async def _need_coordinators(self, groups: Iterable[str], *, fresh: bool) -> None:
+    async def _require_group_coordinators(self, groups: Iterable[str], *, fresh: bool) -> None:
         """Raise `KafkaUnavailable` if a group's offsets partition has no leader.
 
         Uses FindCoordinator, which the ACL for committing offsets allows, unlike describing that
@@ -467,7 +498,7 @@ class Finisher:
                     "until there is one: start its brokers"
                 ) from error
 
-    def _are_led(self, token: BranchToken) -> bool:
+    def _has_cached_leaders(self, token: KafkaBranchToken) -> bool:
         """Return whether the cache has a leader for everything the branch wrote to."""
         leader = self._cluster.leader
         return all(
@@ -476,32 +507,32 @@ class Finisher:
 
     # Verification.
 
-    async def _lost(self, token: BranchToken) -> str:
+    async def _describe_lost_records(self, token: KafkaBranchToken) -> str:
         """Describe the branch's deleted records, or return "". Unauthorized topics are skipped."""
         lost = []
         for written in token.written:
             try:
-                problem = await self._look(written)
+                problem = await self._check_range_with_retry(written)
             except RequestRefused as error:
-                if right_needed(error.code):
+                if required_acl(error.code):
                     continue
-                if error.code != Code.UNKNOWN_TOPIC_OR_PARTITION:
+                if error.code != KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
                     raise
                 problem = "the topic or the partition is deleted"
             if problem:
                 lost.append(f"{written.topic}/{written.partition}: {problem}")
         return "; ".join(lost)
 
-    async def _look(self, written: Written) -> str:
-        retry = Patience(self._cluster.request_timeout)
+    async def _check_range_with_retry(self, written: WrittenRange) -> str:
+        retry = RequestRetryBudget(self._cluster.request_timeout)
         while True:
             try:
-                return await self._gone(written)
+                return await self._check_range(written)
             except KafkaUnavailable:  # for example, the leader has just changed
-                if not await retry.pause():
+                if not await retry.back_off():
                     raise
 
-    async def _gone(self, written: Written) -> str:
+    async def _check_range(self, written: WrittenRange) -> str:
         leaders = (await self._cluster.topic(written.topic)).leaders
         leader = leaders.get(written.partition)
         if leader is None:
@@ -509,8 +540,8 @@ class Finisher:
             raise KafkaUnavailable(f"{self._name}: {where} has no leader")
         if written.offset < 0:
             return ""
-        start = await self._offset(leader, written, messages.EARLIEST)
-        end = await self._offset(leader, written, messages.LATEST)
+        start = await self._list_offset(leader, written, messages.EARLIEST)
+        end = await self._list_offset(leader, written, messages.LATEST)
         last = written.offset + written.count - 1
         if written.offset < start:
             return f"offsets {written.offset} to {last} were written, the log starts at {start}"
@@ -518,18 +549,18 @@ class Finisher:
             return f"offsets {written.offset} to {last} were written, the log ends at {end}"
         return ""
 
-    async def _offset(self, leader: int, written: Written, when: int) -> int:
+    async def _list_offset(self, leader: int, written: WrittenRange, when: int) -> int:
         request = messages.list_offsets({written.topic: [written.partition]}, when)
-        response = await self._cluster.ask(leader, request)
+        response = await self._cluster.request(leader, request)
         ((_, ((_, code, _, offset),)),) = response.topics
-        if code in (Code.NOT_LEADER_OR_FOLLOWER, Code.LEADER_NOT_AVAILABLE):
-            raise KafkaUnavailable(f"{self._name}: {written.topic}: {code_name(code)}")
+        if code in (KafkaErrorCode.NOT_LEADER_OR_FOLLOWER, KafkaErrorCode.LEADER_NOT_AVAILABLE):
+            raise KafkaUnavailable(f"{self._name}: {written.topic}: {format_error_code(code)}")
         if code:
             raise RequestRefused(code, f"{self._name}: ListOffsets of {written.topic}")
         listed_offset: int = offset
         return listed_offset
 
-    async def _check_right(self, log: LogId) -> None:
+    async def _check_describe_acl(self, log: LogId) -> None:
         """Raise unless the principal may describe this log's ids, by probing an unused one."""
         await self._cluster.describe(Xid.prefix(log))
 
@@ -538,7 +569,7 @@ class Finisher:
         try:
             topic = await self._cluster.topic(TRANSACTION_STATE)
         except RequestRefused as error:
-            if error.code == Code.UNKNOWN_TOPIC_OR_PARTITION:
+            if error.code == KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
                 return ()  # there has never been a transaction
             raise
         missing = [number for number in topic.partitions if number not in topic.leaders]
@@ -550,41 +581,49 @@ class Finisher:
         return sorted(topic.leaders.items())
 
 
-def is_used_again(transactional_id: str, log: LogId) -> bool:
+def is_pooled_id(transactional_id: str, log: LogId) -> bool:
     """Return whether a transactional id belongs to this log's pool of reusable ids."""
     prefix = Xid.prefix(log)
     return transactional_id.startswith(prefix) and bool(
-        _DIGITS.fullmatch(transactional_id.removeprefix(prefix))
+        _POOLED_ID_SUFFIX.fullmatch(transactional_id.removeprefix(prefix))
     )
 
 
-def unknown_branch(transactional_id: str, log: LogId) -> Xid:
+def placeholder_xid(transactional_id: str, log: LogId) -> Xid:
     """Return an Xid for a transaction that is open under a pooled id with no assignment."""
     digits = transactional_id.removeprefix(Xid.prefix(log))
     transaction = TransactionId(f"{id_floor(0)[:24]}{digits[:12]}")
     return Xid(log, MemberId("0" * 16), transaction, BranchId(digits))
 
 
-def _end_request(transactional_id: str, token: BranchToken, *, commit: bool) -> Request:
-    build_request = messages.end_and_go_on if token.transactional_id else messages.end_transaction
+def _end_txn_request(
+    transactional_id: str, token: KafkaBranchToken, *, commit: bool
+) -> KafkaRequest:
+    build_request = (
+        messages.end_transaction_v5 if token.transactional_id else messages.end_transaction
+    )
     return build_request(transactional_id, token.producer_id, token.epoch, commit=commit)
 
 
-def _fate(description: Described | None, token: BranchToken) -> Fate:
+def _status_for_token(
+    description: TransactionDescription | None, token: KafkaBranchToken
+) -> KafkaTransactionStatus:
     if token.transactional_id:
-        return read_state(description, token.producer, goes_on=True)
-    return read_state(description, token.producer)
+        return transaction_status(description, token.producer, is_pooled=True)
+    return transaction_status(description, token.producer)
 
 
-def _against_commit(transactional_id: str, saved: Producer | None, outcome: _End) -> Ending:
+def _heuristic_commit_failure(
+    transactional_id: str, saved: ProducerIdAndEpoch | None, outcome: _EndTxnOutcome
+) -> BranchOutcome:
     """Return the heuristic outcome of a branch that should have committed but did not."""
     kind, conclusion = (
-        EndingKind.HEURISTIC_ROLLBACK,
+        BranchOutcomeKind.HEURISTIC_ROLLBACK,
         "it was aborted although the decision is to commit",
     )
-    description = outcome.described
-    if outcome.fate is Fate.UNKNOWN:
-        kind = EndingKind.HEURISTIC_HAZARD
+    description = outcome.description
+    if outcome.status is KafkaTransactionStatus.UNKNOWN:
+        kind = BranchOutcomeKind.HEURISTIC_HAZARD
         conclusion = "it is not known whether it was committed; "
         if description is None:
             conclusion += (
@@ -594,8 +633,10 @@ def _against_commit(transactional_id: str, saved: Producer | None, outcome: _End
             conclusion += "its producer was never recorded"
         else:
             conclusion += "another client initialized a producer with its id"
-    elif outcome.fate is Fate.FENCED:
+    elif outcome.status is KafkaTransactionStatus.FENCED:
         conclusion += ", by a Syncpoint rollback"
     elif description is not None and saved is not None and description.producer.epoch > saved.epoch:
         conclusion += f", by the broker, after its timeout of {description.timeout_ms} ms"
-    return Ending(kind, evidence(transactional_id, saved, description, outcome.code, conclusion))
+    return BranchOutcome(
+        kind, format_evidence(transactional_id, saved, description, outcome.code, conclusion)
+    )

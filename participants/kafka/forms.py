@@ -17,33 +17,33 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from io import BytesIO
 from typing import Any, NamedTuple
 
-from syncpoint.participants.kafka.wire import Form
+from syncpoint.participants.kafka.wire import MessageCodec
 
 INT8, INT16, INT32, INT64 = map(struct.Struct, (">b", ">h", ">i", ">q"))
 BOOLEAN = struct.Struct(">?")
 TEXT = str
 """A string, nullable wherever the protocol allows."""
 
-Kind = Any
+FieldType = Any
 """One of the primitive types above, a dict of field types, or a list of one field type."""
 
 
-class _Way(NamedTuple):
+class _FieldCodec(NamedTuple):
     write: Callable[[Any], bytes]
     read: Callable[[BytesIO], Any]
 
 
-def message(
+def define_message(
     key: int,
     version: int,
-    request_fields: Mapping[str, Kind],
-    response_fields: Mapping[str, Kind],
+    request_fields: Mapping[str, FieldType],
+    response_fields: Mapping[str, FieldType],
     *,
     is_flexible: bool = True,
-) -> Form:
+) -> MessageCodec:
     """Build the codec of one API version. Its `write` takes fields by position, None for null."""
-    write = _structure(request_fields, is_flexible).write
-    read = _structure(response_fields, is_flexible).read
+    write = _struct_codec(request_fields, is_flexible).write
+    read = _struct_codec(response_fields, is_flexible).read
 
     def read_whole(response: bytes) -> Any:
         stream = BytesIO(response)
@@ -54,25 +54,27 @@ def message(
 
     has_throttle_time = next(iter(response_fields), "") == "throttle_time_ms"
     throttle = INT32.size + is_flexible if has_throttle_time else None  # 1 byte for the empty tags
-    return Form(key, version, lambda *fields: write(fields), read_whole, is_flexible, throttle)
+    return MessageCodec(
+        key, version, lambda *fields: write(fields), read_whole, is_flexible, throttle
+    )
 
 
-def _way(field_type: Kind, is_flexible: bool) -> _Way:
+def _field_codec(field_type: FieldType, is_flexible: bool) -> _FieldCodec:
     if isinstance(field_type, struct.Struct):
-        return _Way(
+        return _FieldCodec(
             field_type.pack, lambda stream: field_type.unpack(stream.read(field_type.size))[0]
         )
     if field_type is TEXT:
-        return _text(_length(INT16, is_flexible))
+        return _string_codec(_length_codec(INT16, is_flexible))
     if isinstance(field_type, list):
         (element,) = field_type
-        return _array(_way(element, is_flexible), _length(INT32, is_flexible))
-    return _structure(field_type, is_flexible)
+        return _array_codec(_field_codec(element, is_flexible), _length_codec(INT32, is_flexible))
+    return _struct_codec(field_type, is_flexible)
 
 
-def _structure(fields: Mapping[str, Kind], is_flexible: bool) -> _Way:
-    codecs = [_way(field_type, is_flexible) for field_type in fields.values()]
-    tuple_class = _class_of(fields)
+def _struct_codec(fields: Mapping[str, FieldType], is_flexible: bool) -> _FieldCodec:
+    codecs = [_field_codec(field_type, is_flexible) for field_type in fields.values()]
+    tuple_class = _make_tuple_class(fields)
 
     def write(values: Sequence[Any]) -> bytes:
         parts = [codec.write(value) for codec, value in zip(codecs, values, strict=True)]
@@ -84,14 +86,14 @@ def _structure(fields: Mapping[str, Kind], is_flexible: bool) -> _Way:
             skip_tags(stream)
         return decoded
 
-    return _Way(write, read)
+    return _FieldCodec(write, read)
 
 
-def _class_of(fields: Iterable[str]) -> Any:
+def _make_tuple_class(fields: Iterable[str]) -> Any:
     return namedtuple("Structure", fields)
 
 
-def _text(length: _Way) -> _Way:
+def _string_codec(length: _FieldCodec) -> _FieldCodec:
     def write(text: str | None) -> bytes:
         if text is None:
             return length.write(-1)
@@ -102,10 +104,10 @@ def _text(length: _Way) -> _Way:
         size = length.read(stream)
         return None if size < 0 else stream.read(size).decode()
 
-    return _Way(write, read)
+    return _FieldCodec(write, read)
 
 
-def _array(element: _Way, length: _Way) -> _Way:
+def _array_codec(element: _FieldCodec, length: _FieldCodec) -> _FieldCodec:
     def write(values: Sequence[Any] | None) -> bytes:
         if values is None:
             return length.write(-1)
@@ -115,14 +117,16 @@ def _array(element: _Way, length: _Way) -> _Way:
         count = length.read(stream)
         return None if count < 0 else [element.read(stream) for _ in range(count)]
 
-    return _Way(write, read)
+    return _FieldCodec(write, read)
 
 
-def _length(fixed: struct.Struct, is_flexible: bool) -> _Way:
+def _length_codec(fixed: struct.Struct, is_flexible: bool) -> _FieldCodec:
     """Return the codec of a length prefix. Null is -1; flexible versions store length + 1."""
     if is_flexible:
-        return _Way(lambda size: _write_varint(size + 1), lambda stream: read_varint(stream) - 1)
-    return _way(fixed, is_flexible)
+        return _FieldCodec(
+            lambda size: _write_varint(size + 1), lambda stream: read_varint(stream) - 1
+        )
+    return _field_codec(fixed, is_flexible)
 
 
 def _write_varint(number: int) -> bytes:

@@ -6,12 +6,17 @@ from collections.abc import Sequence
 
 from aiokafka import TopicPartition  # type: ignore[import-untyped]
 
-from syncpoint.participants.kafka.cluster import Cluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.messages import COORDINATOR_MOVES, Code, code_name, fetch_offsets
+from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
+from syncpoint.participants.kafka.messages import (
+    COORDINATOR_ERRORS,
+    KafkaErrorCode,
+    fetch_offsets,
+    format_error_code,
+)
 
 
-async def stable_offsets(
-    cluster: Cluster, group: str, partitions: Sequence[TopicPartition]
+async def fetch_stable_offsets(
+    cluster: KafkaCluster, group: str, partitions: Sequence[TopicPartition]
 ) -> dict[TopicPartition, int]:
     """Return each partition's committed offset, or 0 if the group has none.
 
@@ -20,18 +25,22 @@ async def stable_offsets(
     topics: dict[str, list[int]] = {}
     for topic, number in partitions:
         topics.setdefault(topic, []).append(number)
-    response = await cluster.ask_group_coordinator(group, fetch_offsets(group, topics, stable=True))
-    _raise_for(response.error_code, group)
+    response = await cluster.request_group_coordinator(
+        group, fetch_offsets(group, topics, stable=True)
+    )
+    _raise_for_code(response.error_code, group)
     offsets: dict[TopicPartition, int] = {}
     for topic, numbers in response.topics:
         for number, offset, _, _, code in numbers:
-            _raise_for(code, group)
+            _raise_for_code(code, group)
             offsets[TopicPartition(topic, number)] = max(offset, 0)
     return offsets
 
 
-def _raise_for(code: int, group: str) -> None:
-    if code == Code.UNSTABLE_OFFSET_COMMIT or code in COORDINATOR_MOVES:
-        raise KafkaUnavailable(f"the offsets of group {group} are not settled: {code_name(code)}")
+def _raise_for_code(code: int, group: str) -> None:
+    if code == KafkaErrorCode.UNSTABLE_OFFSET_COMMIT or code in COORDINATOR_ERRORS:
+        raise KafkaUnavailable(
+            f"the offsets of group {group} are not settled: {format_error_code(code)}"
+        )
     if code:
         raise RequestRefused(code, f"the offsets of group {group}")

@@ -12,14 +12,14 @@ from syncpoint.participants.kafka.forms import (
     INT32,
     INT64,
     TEXT,
-    Kind,
-    message,
+    FieldType,
+    define_message,
 )
 
-_PLACES = [{"name": TEXT, "partition_indexes": [INT32]}]
+_TOPIC_PARTITIONS = [{"name": TEXT, "partition_indexes": [INT32]}]
 
 
-def _by_topic(**partition_fields: Kind) -> Kind:
+def _by_topic(**partition_fields: FieldType) -> FieldType:
     """Return the schema of an array of topics whose partitions have the given fields."""
     partition = {"partition_index": INT32, **partition_fields}
     return [{"name": TEXT, "partitions": [partition]}]
@@ -28,7 +28,7 @@ def _by_topic(**partition_fields: Kind) -> Kind:
 LIST_TRANSACTIONS_KEY = 66
 """Advertised from Kafka 3.0 on; up to version 2 from 4.1 on."""
 
-FIND_COORDINATOR = message(
+FIND_COORDINATOR = define_message(
     10,
     1,
     {"key": TEXT, "key_type": INT8},
@@ -42,7 +42,7 @@ FIND_COORDINATOR = message(
     },
     is_flexible=False,
 )
-METADATA = message(
+METADATA = define_message(
     3,
     5,
     {"topics": [TEXT], "allow_auto_topic_creation": BOOLEAN},
@@ -71,7 +71,7 @@ METADATA = message(
     },
     is_flexible=False,
 )
-LIST_OFFSETS = message(
+LIST_OFFSETS = define_message(
     2,
     2,
     {
@@ -85,14 +85,14 @@ LIST_OFFSETS = message(
     },
     is_flexible=False,
 )
-ADD_OFFSETS = message(
+ADD_OFFSETS_TO_TXN = define_message(
     25,
     0,
     {"transactional_id": TEXT, "producer_id": INT64, "producer_epoch": INT16, "group_id": TEXT},
     {"throttle_time_ms": INT32, "error_code": INT16},
     is_flexible=False,
 )
-END_AND_GO_ON = message(
+END_TXN_V5 = define_message(
     26,
     5,
     {
@@ -112,7 +112,7 @@ END_AND_GO_ON = message(
 
 Use only if `transaction.version` is at least 2: below that it may wedge the id (KIP-890).
 """
-DESCRIBE_TRANSACTIONS = message(
+DESCRIBE_TRANSACTIONS = define_message(
     65,
     0,
     {"transactional_ids": [TEXT]},
@@ -132,7 +132,7 @@ DESCRIBE_TRANSACTIONS = message(
         ],
     },
 )
-LIST_TRANSACTIONS = message(
+LIST_TRANSACTIONS = define_message(
     LIST_TRANSACTIONS_KEY,
     0,
     {"state_filters": [TEXT], "producer_id_filters": [INT64]},
@@ -145,10 +145,10 @@ LIST_TRANSACTIONS = message(
         ],
     },
 )
-DESCRIBE_PRODUCERS = message(
+DESCRIBE_PRODUCERS = define_message(
     61,
     0,
-    {"topics": _PLACES},
+    {"topics": _TOPIC_PARTITIONS},
     {
         "throttle_time_ms": INT32,
         "topics": _by_topic(
@@ -167,7 +167,7 @@ DESCRIBE_PRODUCERS = message(
         ),
     },
 )
-COMMIT_OFFSETS = message(
+TXN_OFFSET_COMMIT = define_message(
     28,
     3,
     {
@@ -184,7 +184,7 @@ COMMIT_OFFSETS = message(
     },
     {"throttle_time_ms": INT32, "errors": _by_topic(error_code=INT16)},
 )
-DESCRIBE_CONFIGS = message(
+DESCRIBE_CONFIGS = define_message(
     32,
     4,
     {
@@ -218,7 +218,7 @@ DESCRIBE_CONFIGS = message(
         ],
     },
 )
-LIST_GROUPS = message(
+LIST_GROUPS = define_message(
     16,
     3,
     {},
@@ -228,10 +228,10 @@ LIST_GROUPS = message(
         "groups": [{"group_id": TEXT, "protocol_type": TEXT}],
     },
 )
-FETCH_OFFSETS = message(
+OFFSET_FETCH = define_message(
     9,
     7,
-    {"group_id": TEXT, "topics": _PLACES, "require_stable": BOOLEAN},
+    {"group_id": TEXT, "topics": _TOPIC_PARTITIONS, "require_stable": BOOLEAN},
     {
         "throttle_time_ms": INT32,
         "topics": _by_topic(

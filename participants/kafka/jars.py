@@ -17,18 +17,20 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.embedded.downloads import patiently
+from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.extras import to_install
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time, tell_progress
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
 
 VERSION = "4.4.0"
-FOLDER_VARIABLE = "SYNCPOINT_KAFKA_JARS"
+DIRECTORY_VARIABLE = "SYNCPOINT_KAFKA_JARS"
 MIRROR_VARIABLE = "SYNCPOINT_MAVEN_REPOSITORY"
-_LIST = Path(__file__).with_name("jars.txt")
-_DOWNLOADS_AT_ONCE = 4
-_DOWNLOAD_SECONDS_MAX = 60
-_OTHER_WAY = f"set {FOLDER_VARIABLE} to the `libs` directory of an unpacked Apache Kafka {VERSION}"
+_MANIFEST = Path(__file__).with_name("jars.txt")
+_MAX_CONCURRENT_DOWNLOADS = 4
+_DOWNLOAD_TIMEOUT = 60
+_MANUAL_INSTALL_HINT = (
+    f"set {DIRECTORY_VARIABLE} to the `libs` directory of an unpacked Apache Kafka {VERSION}"
+)
 
 
 class Jar(msgspec.Struct, frozen=True):
@@ -47,10 +49,10 @@ class Jar(msgspec.Struct, frozen=True):
         return f"{self.group}:{self.name}:{self.version}"
 
 
-def wanted() -> tuple[Jar, ...]:
+def required_jars() -> tuple[Jar, ...]:
     """Return the entries of `jars.txt`, in order."""
     jars = []
-    for line in _LIST.read_text("utf-8").splitlines():
+    for line in _MANIFEST.read_text("utf-8").splitlines():
         checksum, coordinates = line.split()
         group, name, version = coordinates.split(":")
         jars.append(Jar(group, name, version, checksum))
@@ -62,31 +64,31 @@ def class_path() -> str:
 
     Raises `ConfigurationError`, with the fix, if they cannot be obtained.
     """
-    if configured := os.environ.get(FOLDER_VARIABLE):
+    if configured := os.environ.get(DIRECTORY_VARIABLE):
         paths = sorted(Path(configured).glob("*.jar"))
         if not any(path.name.startswith("kafka_2.") for path in paths):
             raise ConfigurationError(
-                f"{FOLDER_VARIABLE} is {configured!r}, which contains no kafka_2.*.jar: "
+                f"{DIRECTORY_VARIABLE} is {configured!r}, which contains no kafka_2.*.jar: "
                 "set it to the "
                 f"`libs` directory of an unpacked Apache Kafka {VERSION}"
             )
         return os.pathsep.join(map(str, paths))
-    cache = cache_folder()
+    cache = cache_directory()
     target = cache / f"kafka-{VERSION}"
-    with one_at_a_time(cache / f"{target.name}.lock"):
+    with exclusive_file_lock(cache / f"{target.name}.lock"):
         if not target.exists():
-            _fill(target, wanted())
-    return os.pathsep.join(str(target / jar.file_name) for jar in wanted())
+            _download_all(target, required_jars())
+    return os.pathsep.join(str(target / jar.file_name) for jar in required_jars())
 
 
-def _fill(target: Path, jars: Sequence[Jar]) -> None:
+def _download_all(target: Path, jars: Sequence[Jar]) -> None:
     """Download and verify all jars in a staging directory, then rename it to `target`."""
-    tell_progress(
+    print_progress(
         f"downloading Apache Kafka {VERSION} from Maven Central, 43 MB in {len(jars)} jars, once"
     )
     staging = Path(tempfile.mkdtemp(dir=target.parent))
     try:
-        with ThreadPoolExecutor(_DOWNLOADS_AT_ONCE) as workers:
+        with ThreadPoolExecutor(_MAX_CONCURRENT_DOWNLOADS) as workers:
             list(workers.map(lambda jar: _download(jar, staging), jars))
         shutil.rmtree(staging / "maven")
         staging.chmod(0o755)
@@ -102,28 +104,29 @@ def _download(jar: Jar, directory: Path) -> None:
     except ImportError as error:
         raise ConfigurationError(
             "Apache Kafka's jars are downloaded with the package jgo: "
-            f"{to_install('demo')}, or {_OTHER_WAY}"
+            f"{install_command('demo')}, or {_MANUAL_INSTALL_HINT}"
         ) from error
     mirror = os.environ.get(MIRROR_VARIABLE)
     maven = MavenContext(
         resolver=PythonResolver(),
         repo_cache=directory / "maven",
         remote_repos={"mirror": mirror} if mirror else None,
-        timeout=_DOWNLOAD_SECONDS_MAX,
+        timeout=_DOWNLOAD_TIMEOUT,
     )
     artifact = maven.project(jar.group, jar.name).at_version(jar.version).artifact()
     try:
-        content: bytes = patiently(lambda: artifact.resolve().read_bytes())
+        content: bytes = retry_download(lambda: artifact.resolve().read_bytes())
     except Exception as error:
         raise ConfigurationError(
             f"{jar} cannot be downloaded from {mirror or 'Maven Central'}: {one_line(error)}: "
-            f"let this machine reach it once, name a mirror in {MIRROR_VARIABLE}, or {_OTHER_WAY}"
+            f"let this machine reach it once, name a mirror in {MIRROR_VARIABLE}, or "
+            f"{_MANUAL_INSTALL_HINT}"
         ) from error
     checksum = hashlib.sha256(content).hexdigest()
     if checksum != jar.checksum:
         raise ConfigurationError(
             f"{jar} has SHA-256 {checksum} instead of {jar.checksum}; the download may be "
             "truncated: "
-            f"try again, or {_OTHER_WAY}"
+            f"try again, or {_MANUAL_INSTALL_HINT}"
         )
     (directory / jar.file_name).write_bytes(content)

@@ -21,26 +21,26 @@ import msgspec
 
 from syncpoint.coordinator.embedded import conda
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time, tell_progress
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
 from syncpoint.participants.kafka import jars
 
-OLDEST = 17
-NEWEST = 25
-_ASK_SECONDS_MAX = 60.0
+MIN_JAVA_RELEASE = 17
+DEFAULT_JAVA_RELEASE = 25
+_VERSION_TIMEOUT = 60.0
 _FLAGS = (
     "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:+ExitOnOutOfMemoryError",
     "-Dlog4j2.level=WARN",
 )  # fmt: skip
 
 # From this release on, an archive does not need the base CDS archive, which some JVMs lack.
-_AHEAD_OF_TIME = 25
+_AOT_CACHE_RELEASE = 25
 
 Command = tuple[str, ...]
 RunOnce = Callable[[Command, str], None]
 """Callback that starts and stops a broker with the given command and extra JVM option."""
 
 
-class Java(msgspec.Struct, frozen=True):
+class JavaRuntime(msgspec.Struct, frozen=True):
     """A `java` executable, its feature release (such as 17) and its `-version` output."""
 
     program: str
@@ -58,21 +58,21 @@ def java_command(run_once: RunOnce) -> Command:
     command = (java.program, *_FLAGS, "-cp", jars.class_path())
     digest = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
     record, use = "ArchiveClassesAtExit", "SharedArchiveFile"
-    if java.release >= _AHEAD_OF_TIME:
+    if java.release >= _AOT_CACHE_RELEASE:
         record, use = "AOTCacheOutput", "AOTCache"
     with suppress(ConfigurationError, OSError):
-        archive = cache_folder() / f"kafka-classes-{digest[:16]}"
-        with one_at_a_time(archive.with_suffix(".lock")):
+        archive = cache_directory() / f"kafka-classes-{digest[:16]}"
+        with exclusive_file_lock(archive.with_suffix(".lock")):
             if not archive.exists():
-                _record(archive, lambda file: run_once(command, f"-XX:{record}={file}"))
+                _create_archive(archive, lambda file: run_once(command, f"-XX:{record}={file}"))
         if archive.stat().st_size:
             return (java.program, f"-XX:{use}={archive}", *command[1:])
     return command
 
 
-def _record(archive: Path, write: Callable[[Path], None]) -> None:
+def _create_archive(archive: Path, write: Callable[[Path], None]) -> None:
     """Create the class archive. On failure, leave an empty file so that it is not retried."""
-    tell_progress("preparing Apache Kafka for quick starts, once")
+    print_progress("preparing Apache Kafka for quick starts, once")
     staging = archive.with_suffix(".new")
     try:
         write(staging)
@@ -82,7 +82,7 @@ def _record(archive: Path, write: Callable[[Path], None]) -> None:
     staging.rename(archive)
 
 
-def find_java() -> Java:
+def find_java() -> JavaRuntime:
     """Return the first recent enough JVM from JAVA_HOME, PATH or conda-forge.
 
     The first use of conda-forge downloads about 180 MB. Raises `ConfigurationError` that lists the
@@ -90,21 +90,26 @@ def find_java() -> Java:
     """
     problems: list[str] = []
     for source, program in _candidates():
-        version = _version_of(program)
-        release = _release(version)
-        if release is not None and release >= OLDEST:
-            return Java(program, release, version)
+        version = _read_version(program)
+        release = _parse_release(version)
+        if release is not None and release >= MIN_JAVA_RELEASE:
+            return JavaRuntime(program, release, version)
         problem = f"is Java {release}" if release else f"does not run: {version or 'no output'}"
         problems.append(f"{program} of {source} {problem}")
     try:
-        program = str(conda.installed("openjdk", str(NEWEST), cache_folder()) / "bin" / "java")
+        program = str(
+            conda.ensure_installed("openjdk", str(DEFAULT_JAVA_RELEASE), cache_directory())
+            / "bin"
+            / "java"
+        )
     except ConfigurationError as error:
         summary = "; ".join(problems) or "there is none"
         raise ConfigurationError(
-            f"Apache Kafka needs Java {OLDEST} or newer, and {summary}: install one and let "
+            f"Apache Kafka needs Java {MIN_JAVA_RELEASE} or newer, and {summary}: install "
+            "one and let "
             f"JAVA_HOME or PATH name it, since {error}"
         ) from error
-    return Java(program, NEWEST, _version_of(program))
+    return JavaRuntime(program, DEFAULT_JAVA_RELEASE, _read_version(program))
 
 
 def _candidates() -> list[tuple[str, str]]:
@@ -118,7 +123,7 @@ def _candidates() -> list[tuple[str, str]]:
 
 
 @cache
-def _version_of(program: str) -> str:
+def _read_version(program: str) -> str:
     """Return the output of `java -version`, or the error from running it."""
     try:
         finished = subprocess.run(
@@ -126,14 +131,14 @@ def _version_of(program: str) -> str:
             capture_output=True,
             text=True,
             check=False,
-            timeout=_ASK_SECONDS_MAX,
+            timeout=_VERSION_TIMEOUT,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return one_line(error)
     return finished.stdout + finished.stderr
 
 
-def _release(version: str) -> int | None:
+def _parse_release(version: str) -> int | None:
     """Parse the release: 17 for `openjdk version "17.0.15"`, 8 for `java version "1.8.0"`."""
     matched = re.search(r'version "(?:1\.)?(\d+)', version)
     return int(matched.group(1)) if matched else None

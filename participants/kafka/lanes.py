@@ -13,13 +13,13 @@ from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.participants.kafka.cluster import TopicPartition
-from syncpoint.participants.kafka.finishing import Written
-from syncpoint.participants.kafka.records import Batch, Options, Record
+from syncpoint.participants.kafka.finishing import WrittenRange
+from syncpoint.participants.kafka.records import Batch, KafkaRecord, ProducerOptions
 
 UNKNOWN_OFFSET = -1
 
 
-class Parcel:
+class PendingBatch:
     """A batch awaiting acknowledgment. If `whole`, one future covers all its records."""
 
     __slots__ = ("batch", "bytes", "settled", "waiters", "whole")
@@ -31,13 +31,13 @@ class Parcel:
         self.settled = asyncio.get_running_loop().create_future()
         self.waiters: list[tuple[asyncio.Future[RecordMetadata], int]] = []
 
-    def wait(self, created_ms: int = -1) -> asyncio.Future[RecordMetadata]:
+    def add_waiter(self, created_ms: int = -1) -> asyncio.Future[RecordMetadata]:
         """Return a future for the metadata of the last appended record, or of the whole batch."""
         future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
         self.waiters.append((future, created_ms))
         return future
 
-    def written(
+    def complete(
         self, topic_partition: TopicPartition, base_offset: int, broker_ms: int, log_start: int
     ) -> None:
         for index, (future, created_ms) in enumerate(self.waiters):
@@ -61,7 +61,7 @@ class Parcel:
                 )
         self._settle()
 
-    def failed(self, failure: TransactionAborted) -> None:
+    def fail(self, failure: TransactionAborted) -> None:
         for future, _ in self.waiters:
             if not future.done():
                 future.set_exception(TransactionAborted(str(failure), retryable=failure.retryable))
@@ -73,66 +73,73 @@ class Parcel:
             self.settled.set_result(None)
 
 
-class Lane:
+class PartitionQueue:
     """The pending batches of one branch for one partition."""
 
     def __init__(self, topic: str, partition: int) -> None:
-        self.where = TopicPartition(topic, partition)
-        self.parcels: deque[Parcel] = deque()
+        self.topic_partition = TopicPartition(topic, partition)
+        self.batches: deque[PendingBatch] = deque()
         self.is_added = False
         """True once AddPartitionsToTxn has succeeded for the partition."""
         self._sequence = 0
-        self._first = self._last = UNKNOWN_OFFSET
+        self._first_offset = self._last_offset = UNKNOWN_OFFSET
 
     def __str__(self) -> str:
-        return f"{self.where.topic}[{self.where.partition}]"
+        return f"{self.topic_partition.topic}[{self.topic_partition.partition}]"
 
-    def append(self, record: Record, options: Options) -> asyncio.Future[RecordMetadata]:
+    def append(
+        self, record: KafkaRecord, options: ProducerOptions
+    ) -> asyncio.Future[RecordMetadata]:
         """Append a record to the open batch, or to a new one."""
-        last = self.parcels[-1] if self.parcels else None
+        last = self.batches[-1] if self.batches else None
         appended = None
         if last is not None and not last.whole:
             appended = last.batch.append_record(record)
         if last is None or appended is None:
-            last = Parcel(Batch(options))
+            last = PendingBatch(Batch(options))
             appended = last.batch.append_record(record)
-            self.parcels.append(last)
-        return last.wait(appended.timestamp)
+            self.batches.append(last)
+        return last.add_waiter(appended.timestamp)
 
     def append_batch(self, batch: Batch) -> asyncio.Future[RecordMetadata]:
-        pending = Parcel(batch, whole=True)
-        self.parcels.append(pending)
-        return pending.wait()
+        pending = PendingBatch(batch, whole=True)
+        self.batches.append(pending)
+        return pending.add_waiter()
 
-    def next_bytes(self, producer_id: int, epoch: int) -> bytes:
+    def encode_next(self, producer_id: int, epoch: int) -> bytes:
         """Return the encoded first batch. The bytes are cached, so every retry is identical."""
-        pending = self.parcels[0]
+        pending = self.batches[0]
         if pending.bytes is None:
             pending.bytes = pending.batch.build(producer_id, epoch, self._sequence)
         return pending.bytes
 
-    def delivered(self, base_offset: int, broker_ms: int, log_start: int) -> str:
+    def acknowledge(self, base_offset: int, broker_ms: int, log_start: int) -> str:
         """Complete the first batch. Returns an error message if the offset went back, else ""."""
         if base_offset != UNKNOWN_OFFSET:
-            if base_offset <= self._last:
+            if base_offset <= self._last_offset:
                 return (
                     f"{self} was recreated, or has lost records, while the transaction wrote to it"
                 )
-            if self._first == UNKNOWN_OFFSET and self._sequence == 0:
-                self._first = base_offset
-            self._last = base_offset + self.parcels[0].batch.record_count() - 1
-        pending = self.parcels.popleft()
+            if self._first_offset == UNKNOWN_OFFSET and self._sequence == 0:
+                self._first_offset = base_offset
+            self._last_offset = base_offset + self.batches[0].batch.record_count() - 1
+        pending = self.batches.popleft()
         self._sequence += pending.batch.record_count()
-        pending.written(self.where, base_offset, broker_ms, log_start)
+        pending.complete(self.topic_partition, base_offset, broker_ms, log_start)
         return ""
 
     def fail(self, failure: TransactionAborted) -> None:
-        while self.parcels:
-            self.parcels.popleft().failed(failure)
+        while self.batches:
+            self.batches.popleft().fail(failure)
 
     @property
-    def result(self) -> Written | None:
+    def result(self) -> WrittenRange | None:
         """The range of records written, or None if there is none."""
         if not self._sequence:
             return None
-        return Written(self.where.topic, self.where.partition, self._first, self._sequence)
+        return WrittenRange(
+            self.topic_partition.topic,
+            self.topic_partition.partition,
+            self._first_offset,
+            self._sequence,
+        )

@@ -9,21 +9,21 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.engine.opening import shown
+from syncpoint.coordinator.engine.opening import redacted_repr
 from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
 
-PORT_DEFAULT = 9092
+DEFAULT_PORT = 9092
 REQUEST_TIMEOUT = 5.0
 
 PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", "GSSAPI")
 _SSL_FILES = ("ssl_cafile", "ssl_certfile", "ssl_keyfile", "ssl_password")
-_OPTIONS = (
+_SECURITY_OPTIONS = (
     "security_protocol", "ssl_context", *_SSL_FILES, "sasl_mechanism", "sasl_plain_username",
     "sasl_plain_password", "sasl_kerberos_service_name", "sasl_kerberos_domain_name",
     "sasl_oauth_token_provider",
 )  # fmt: skip
-_OTHERS = (
+_OTHER_OPTIONS = (
     "bootstrap_servers", "mode", "outbox", "request_timeout", "max_batch_size", "max_request_size",
     "compression_type", "linger_ms",
 )  # fmt: skip
@@ -33,7 +33,7 @@ _EXAMPLE = "'broker1:9092,broker2:9092'"
 Address = tuple[str, int]
 
 
-class Mode(StrEnum):
+class KafkaMode(StrEnum):
     """How Kafka records participate in a transaction."""
 
     PREPARED = "prepared"
@@ -41,7 +41,7 @@ class Mode(StrEnum):
     OUTBOX = "outbox"
 
     @classmethod
-    def read(cls, name: str, mode: object) -> Mode:
+    def parse(cls, name: str, mode: object) -> KafkaMode:
         """Parse the mode of participant `name`. Raises `ConfigurationError` listing the modes."""
         try:
             return cls(str(mode))
@@ -51,7 +51,7 @@ class Mode(StrEnum):
             ) from None
 
 
-class Location(msgspec.Struct, frozen=True):
+class KafkaConnectionConfig(msgspec.Struct, frozen=True):
     """Bootstrap servers and connection options. `str()` shows only the addresses, no secrets.
 
     `request_timeout` is in seconds. `security` holds the security options, including `ssl_context`,
@@ -63,14 +63,14 @@ class Location(msgspec.Struct, frozen=True):
     security: Mapping[str, Any]
 
     @classmethod
-    def of(
+    def from_options(
         cls,
         name: str,
         bootstrap_servers: str | Iterable[str],
         *,
         request_timeout: float = REQUEST_TIMEOUT,
         **options: Any,
-    ) -> Location:
+    ) -> KafkaConnectionConfig:
         """Validate the options. Raises `ConfigurationError` naming the option and its valid values.
 
         In addition to aiokafka's options, `ssl_cafile`, `ssl_certfile`, `ssl_keyfile` and
@@ -81,23 +81,23 @@ class Location(msgspec.Struct, frozen=True):
                 f"participant {name!r}: request_timeout must be a number of seconds above 0 and "
                 f"at most 600, such as {REQUEST_TIMEOUT:g}; got {request_timeout!r}"
             )
-        servers = _read_servers(name, bootstrap_servers)
-        return cls(servers, float(request_timeout), _read_security(name, options))
+        servers = _parse_servers(name, bootstrap_servers)
+        return cls(servers, float(request_timeout), _parse_security(name, options))
 
     @property
     def client_options(self) -> dict[str, Any]:
         """Keyword arguments that connect an aiokafka client to the same cluster."""
-        servers = [f"{_in_brackets(host)}:{port}" for host, port in self.servers]
+        servers = [f"{_bracket_ipv6(host)}:{port}" for host, port in self.servers]
         return {"bootstrap_servers": servers, **self.security}
 
     def __str__(self) -> str:
-        return ",".join(f"{_in_brackets(host)}:{port}" for host, port in self.servers)
+        return ",".join(f"{_bracket_ipv6(host)}:{port}" for host, port in self.servers)
 
     def __repr__(self) -> str:
         return f"<Location {self}>"
 
 
-def _read_servers(name: str, servers: str | Iterable[str]) -> tuple[Address, ...]:
+def _parse_servers(name: str, servers: str | Iterable[str]) -> tuple[Address, ...]:
     if isinstance(servers, str):
         texts = servers.split(",")
     elif isinstance(servers, list | tuple) and all(isinstance(server, str) for server in servers):
@@ -105,9 +105,9 @@ def _read_servers(name: str, servers: str | Iterable[str]) -> tuple[Address, ...
     else:
         raise ConfigurationError(
             f"participant {name!r}: bootstrap_servers must be a string such as {_EXAMPLE}; got "
-            f"{shown(servers)}"
+            f"{redacted_repr(servers)}"
         )
-    addresses = [_read_address(name, text.strip()) for text in texts if text.strip()]
+    addresses = [_parse_address(name, text.strip()) for text in texts if text.strip()]
     if not addresses:
         raise ConfigurationError(
             f"participant {name!r}: bootstrap_servers is empty: give it something like {_EXAMPLE}"
@@ -115,7 +115,7 @@ def _read_servers(name: str, servers: str | Iterable[str]) -> tuple[Address, ...
     return tuple(addresses)
 
 
-def _read_address(name: str, text: str) -> Address:
+def _parse_address(name: str, text: str) -> Address:
     """Parse host, host:port, [IPv6] or [IPv6]:port."""
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
@@ -129,28 +129,28 @@ def _read_address(name: str, text: str) -> Address:
         or any(character.isspace() or character in "/@" for character in host)
     ):
         raise ConfigurationError(
-            f"participant {name!r}: {shown(text)} in bootstrap_servers is not an address: "
+            f"participant {name!r}: {redacted_repr(text)} in bootstrap_servers is not an address: "
             f"expected something like {_EXAMPLE}"
         )
-    return host, int(port or PORT_DEFAULT)
+    return host, int(port or DEFAULT_PORT)
 
 
-def _in_brackets(host: str) -> str:
+def _bracket_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _read_security(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    unknown = sorted(options.keys() - set(_OPTIONS))
+def _parse_security(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    unknown = sorted(options.keys() - set(_SECURITY_OPTIONS))
     if unknown:
-        hint = did_you_mean(unknown[0], (*_OTHERS, *_OPTIONS))
+        hint = did_you_mean(unknown[0], (*_OTHER_OPTIONS, *_SECURITY_OPTIONS))
         raise ConfigurationError(f"participant {name!r}: unknown option {unknown[0]!r}: {hint}")
     given = {key: value for key, value in options.items() if value is not None}
     protocol = given.get("security_protocol", PROTOCOLS[0])
     _check_choice(name, "security_protocol", protocol, PROTOCOLS)
-    _check_no_stray(name, given, protocol)
+    _reject_unused_options(name, given, protocol)
     security = {key: value for key, value in given.items() if key not in _SSL_FILES}
     if protocol.endswith("SSL") and "ssl_context" not in security:
-        security["ssl_context"] = _context(name, given)
+        security["ssl_context"] = _create_ssl_context(name, given)
     if protocol.startswith("SASL"):
         _check_sasl(name, security.setdefault("sasl_mechanism", MECHANISMS[0]), security)
     return {"security_protocol": protocol, **security}
@@ -163,7 +163,7 @@ def _check_choice(name: str, option: str, value: object, choices: tuple[str, ...
         )
 
 
-def _check_no_stray(name: str, given: Mapping[str, Any], protocol: str) -> None:
+def _reject_unused_options(name: str, given: Mapping[str, Any], protocol: str) -> None:
     """Reject options that would have no effect, which usually means the protocol is wrong."""
     for prefix, needed in (("ssl_", "SSL"), ("sasl_", "SASL")):
         unused = next((option for option in given if option.startswith(prefix)), None)
@@ -190,7 +190,7 @@ def _check_sasl(name: str, mechanism: str, security: Mapping[str, Any]) -> None:
             )
 
 
-def _context(name: str, given: Mapping[str, Any]) -> ssl.SSLContext:
+def _create_ssl_context(name: str, given: Mapping[str, Any]) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=given.get("ssl_cafile"))
         certificate = given.get("ssl_certfile")

@@ -13,10 +13,10 @@ from typing import Any
 
 from syncpoint.participants.kafka import guide, wire
 from syncpoint.participants.kafka.features import FEATURES
-from syncpoint.participants.kafka.wire import Form
+from syncpoint.participants.kafka.wire import MessageCodec
 
 
-class Code(IntEnum):
+class KafkaErrorCode(IntEnum):
     """Broker error codes. Compared as integers, because aiokafka has no class for some."""
 
     UNKNOWN_SERVER_ERROR = -1
@@ -74,73 +74,75 @@ class Code(IntEnum):
     TRANSACTION_ABORTABLE = 120
 
 
-COORDINATOR_MOVES = frozenset(
+COORDINATOR_ERRORS = frozenset(
     (
-        Code.COORDINATOR_LOAD_IN_PROGRESS,
-        Code.COORDINATOR_NOT_AVAILABLE,
-        Code.NOT_COORDINATOR,
+        KafkaErrorCode.COORDINATOR_LOAD_IN_PROGRESS,
+        KafkaErrorCode.COORDINATOR_NOT_AVAILABLE,
+        KafkaErrorCode.NOT_COORDINATOR,
     )
 )
 """The coordinator has moved or is not ready. The request had no effect: look it up again."""
 
 
-def code_name(code: int) -> str:
+def format_error_code(code: int) -> str:
     """Format an error code as its name and number, such as `INVALID_TXN_STATE (48)`."""
     try:
-        return f"{Code(code).name} ({int(code)})"
+        return f"{KafkaErrorCode(code).name} ({int(code)})"
     except ValueError:
         return f"error {code}"
 
 
-class Request:
+class KafkaRequest:
     """A broker request, encoded once on construction."""
 
-    __slots__ = ("content", "form", "name")
+    __slots__ = ("codec", "content", "name")
 
-    def __init__(self, name: str, codec: Form, *fields: Any) -> None:
+    def __init__(self, name: str, codec: MessageCodec, *fields: Any) -> None:
         self.name = name
-        self.form = codec
+        self.codec = codec
         self.content = codec.write(*fields)
 
-    def check(self, versions: Mapping[int, tuple[int, int]]) -> None:
+    def check_supported(self, versions: Mapping[int, tuple[int, int]]) -> None:
         """Raise `UnsupportedApiVersion` if this request is outside the broker's version range."""
-        min_version, max_version = versions.get(self.form.key, (0, -1))
-        if not min_version <= self.form.version <= max_version:
-            raise Unsupported(f"{self.name} v{self.form.version}")
+        min_version, max_version = versions.get(self.codec.key, (0, -1))
+        if not min_version <= self.codec.version <= max_version:
+            raise UnsupportedApiVersion(f"{self.name} v{self.codec.version}")
 
 
-class Unsupported(Exception):
+class UnsupportedApiVersion(Exception):
     """The broker does not support the request version named in the message."""
 
 
 _Partitions = Mapping[str, Iterable[int]]
 
 
-def find_coordinator(key: str, *, of_group: bool) -> Request:
+def find_coordinator(key: str, *, is_group: bool) -> KafkaRequest:
     """Build FindCoordinator for a transactional id or a consumer group."""
-    return Request("FindCoordinator", guide.FIND_COORDINATOR, key, 0 if of_group else 1)
+    return KafkaRequest("FindCoordinator", guide.FIND_COORDINATOR, key, 0 if is_group else 1)
 
 
-def metadata(topics: Sequence[str], *, create: bool) -> Request:
+def metadata(topics: Sequence[str], *, create: bool) -> KafkaRequest:
     """Build Metadata for `topics`. With `create`, brokers may auto-create missing ones."""
-    return Request("Metadata", guide.METADATA, list(topics), create)
+    return KafkaRequest("Metadata", guide.METADATA, list(topics), create)
 
 
-def init_producer_id(transactional_id: str, timeout_ms: int) -> Request:
+def init_producer_id(transactional_id: str, timeout_ms: int) -> KafkaRequest:
     """Build InitProducerId, which also aborts and fences the id's open transaction."""
-    return Request("InitProducerId", wire.BEGIN, transactional_id, timeout_ms)
+    return KafkaRequest("InitProducerId", wire.INIT_PRODUCER_ID, transactional_id, timeout_ms)
 
 
 def add_partitions(
     transactional_id: str, producer_id: int, epoch: int, partitions: _Partitions
-) -> Request:
+) -> KafkaRequest:
     producer_fields = transactional_id, producer_id, epoch
-    return Request("AddPartitionsToTxn", wire.ADD, *producer_fields, partitions)
+    return KafkaRequest(
+        "AddPartitionsToTxn", wire.ADD_PARTITIONS_TO_TXN, *producer_fields, partitions
+    )
 
 
-def add_offsets(transactional_id: str, producer_id: int, epoch: int, group: str) -> Request:
+def add_offsets(transactional_id: str, producer_id: int, epoch: int, group: str) -> KafkaRequest:
     producer_fields = transactional_id, producer_id, epoch
-    return Request("AddOffsetsToTxn", guide.ADD_OFFSETS, *producer_fields, group)
+    return KafkaRequest("AddOffsetsToTxn", guide.ADD_OFFSETS_TO_TXN, *producer_fields, group)
 
 
 def commit_offsets(
@@ -153,7 +155,7 @@ def commit_offsets(
     generation: int = -1,
     member: str = "",
     instance: str | None = None,
-) -> Request:
+) -> KafkaRequest:
     """Build TxnOffsetCommit, to be sent to the group coordinator.
 
     `offsets` maps each topic to (partition, offset, metadata) tuples. If `generation`, `member` and
@@ -171,73 +173,77 @@ def commit_offsets(
         for topic, partitions in offsets.items()
     ]
     fields = (transactional_id, group, producer_id, epoch, generation, member, instance)
-    return Request("TxnOffsetCommit", guide.COMMIT_OFFSETS, *fields, topics)
+    return KafkaRequest("TxnOffsetCommit", guide.TXN_OFFSET_COMMIT, *fields, topics)
 
 
 def end_transaction(
     transactional_id: str, producer_id: int, epoch: int, *, commit: bool
-) -> Request:
+) -> KafkaRequest:
     """Build EndTxn v0, which is safe on every cluster and leaves the epoch unchanged."""
-    return Request("EndTxn", wire.END, transactional_id, producer_id, epoch, commit)
+    return KafkaRequest("EndTxn", wire.END_TXN, transactional_id, producer_id, epoch, commit)
 
 
-def end_and_go_on(transactional_id: str, producer_id: int, epoch: int, *, commit: bool) -> Request:
+def end_transaction_v5(
+    transactional_id: str, producer_id: int, epoch: int, *, commit: bool
+) -> KafkaRequest:
     """Build EndTxn v5, which bumps the epoch and returns it for the next transaction."""
-    return Request("EndTxn", guide.END_AND_GO_ON, transactional_id, producer_id, epoch, commit)
+    return KafkaRequest("EndTxn", guide.END_TXN_V5, transactional_id, producer_id, epoch, commit)
 
 
-def features() -> Request:
+def features() -> KafkaRequest:
     """Build ApiVersions, to read the cluster's feature levels."""
-    return Request("ApiVersions", FEATURES, "syncpoint", "0")
+    return KafkaRequest("ApiVersions", FEATURES, "syncpoint", "0")
 
 
 def produce(
     transactional_id: str, batches: Mapping[str, Iterable[tuple[int, bytes]]], timeout_ms: int
-) -> Request:
+) -> KafkaRequest:
     """Build Produce with acks=all. `batches` maps each topic to (partition, batch) pairs."""
-    return Request("Produce", wire.PRODUCE, transactional_id, timeout_ms, batches)
+    return KafkaRequest("Produce", wire.PRODUCE, transactional_id, timeout_ms, batches)
 
 
-def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) -> Request:
+def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) -> KafkaRequest:
     """Build OffsetFetch. The response has -1 for partitions without a committed offset.
 
     With `stable`, it fails while an open transaction may still change an offset (KIP-447).
     """
     topics = [(topic, list(numbers)) for topic, numbers in partitions.items()]
-    return Request("OffsetFetch", guide.FETCH_OFFSETS, group, topics, stable)
+    return KafkaRequest("OffsetFetch", guide.OFFSET_FETCH, group, topics, stable)
 
 
 EARLIEST, LATEST = -2, -1
 
 
-def list_offsets(partitions: _Partitions, when: int, *, committed: bool = False) -> Request:
+def list_offsets(partitions: _Partitions, when: int, *, committed: bool = False) -> KafkaRequest:
     """Build ListOffsets for the `EARLIEST` or `LATEST` offsets, to be sent to the leader.
 
     With `committed`, the latest offset is the last stable offset, at which `read_committed`
     consumers wait for open transactions.
     """
     topics = [(topic, [(n, when) for n in numbers]) for topic, numbers in partitions.items()]
-    return Request("ListOffsets", guide.LIST_OFFSETS, -1, int(committed), topics)
+    return KafkaRequest("ListOffsets", guide.LIST_OFFSETS, -1, int(committed), topics)
 
 
-def describe_transactions(transactional_ids: Iterable[str]) -> Request:
-    return Request("DescribeTransactions", guide.DESCRIBE_TRANSACTIONS, list(transactional_ids))
+def describe_transactions(transactional_ids: Iterable[str]) -> KafkaRequest:
+    return KafkaRequest(
+        "DescribeTransactions", guide.DESCRIBE_TRANSACTIONS, list(transactional_ids)
+    )
 
 
-def list_transactions(states: Iterable[str], producers: Iterable[int] = ()) -> Request:
+def list_transactions(states: Iterable[str], producers: Iterable[int] = ()) -> KafkaRequest:
     """Build ListTransactions for one broker, optionally filtered by producer id.
 
     The broker silently omits ids that the principal may not describe.
     """
-    return Request("ListTransactions", guide.LIST_TRANSACTIONS, list(states), list(producers))
+    return KafkaRequest("ListTransactions", guide.LIST_TRANSACTIONS, list(states), list(producers))
 
 
-def describe_producers(partitions: _Partitions) -> Request:
+def describe_producers(partitions: _Partitions) -> KafkaRequest:
     topics = [(topic, list(numbers)) for topic, numbers in partitions.items()]
-    return Request("DescribeProducers", guide.DESCRIBE_PRODUCERS, topics)
+    return KafkaRequest("DescribeProducers", guide.DESCRIBE_PRODUCERS, topics)
 
 
-def codes_of(response: Any) -> list[int]:
+def error_codes(response: Any) -> list[int]:
     """Return every error code in a coordinator's response, however it is nested."""
     if hasattr(response, "error_code"):
         return [response.error_code]

@@ -11,12 +11,12 @@ from aiokafka import AIOKafkaConsumer  # type: ignore[import-untyped]
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.kafka import messages, private
 from syncpoint.participants.kafka.cluster import KafkaUnavailable, TopicPartition
-from syncpoint.participants.kafka.course import PAUSE_FIRST, OpenBranch
-from syncpoint.participants.kafka.messages import Code, code_name
-from syncpoint.participants.kafka.refusals import GOES_AGAIN, refusal, worst
+from syncpoint.participants.kafka.course import INITIAL_BACKOFF, ProducerState
+from syncpoint.participants.kafka.messages import KafkaErrorCode, format_error_code
+from syncpoint.participants.kafka.refusals import RETRIABLE_ERRORS, abort_error, most_severe_code
 
 
-class Group(msgspec.Struct, frozen=True):
+class GroupMembership(msgspec.Struct, frozen=True):
     """A consumer group and, optionally, the membership that the broker must verify."""
 
     name: str
@@ -25,9 +25,9 @@ class Group(msgspec.Struct, frozen=True):
     instance: str | None = None
 
     @classmethod
-    def of(cls, group: object) -> Group:
+    def from_argument(cls, group: object) -> GroupMembership:
         """Convert a group id or a consumer. Raises `TransactionError` for anything else."""
-        if isinstance(group, Group):
+        if isinstance(group, GroupMembership):
             return group
         if isinstance(group, str) and group:
             return cls(group)
@@ -44,36 +44,38 @@ class Group(msgspec.Struct, frozen=True):
         return cls(*membership)
 
 
-class Offsets:
+class OffsetCommitter:
     """Commits consumer offsets in the Kafka transaction of one branch."""
 
-    def __init__(self, state: OpenBranch) -> None:
-        self._course = state
-        self._added: set[str] = set()
+    def __init__(self, state: ProducerState) -> None:
+        self._state = state
+        self._added_groups: set[str] = set()
 
     @property
     def groups(self) -> tuple[str, ...]:
         """The groups whose offsets are part of the transaction."""
-        return tuple(sorted(self._added))
+        return tuple(sorted(self._added_groups))
 
-    async def commit(self, offsets: Mapping[TopicPartition, tuple[int, str]], group: Group) -> None:
+    async def commit(
+        self, offsets: Mapping[TopicPartition, tuple[int, str]], group: GroupMembership
+    ) -> None:
         """Send AddOffsetsToTxn, once per group, then TxnOffsetCommit, and wait for both.
 
         Raises `TransactionAborted` on a fatal broker error or at the deadline.
         """
-        state = self._course
-        producer = await state.begun()
+        state = self._state
+        producer = await state.wait_initialized()
         producer_fields = state.transactional_id, producer.producer_id, producer.epoch
-        if group.name not in self._added:
+        if group.name not in self._added_groups:
             state.may_be_open = True
             add_request = messages.add_offsets(*producer_fields, group.name)
-            await self._until_taken(
-                lambda: state.cluster.ask_coordinator(
-                    producer_fields[0], add_request, state.seconds_left
+            await self._send_with_retry(
+                lambda: state.cluster.request_coordinator(
+                    producer_fields[0], add_request, state.remaining
                 ),
                 f"group {group.name}",
             )
-            self._added.add(group.name)
+            self._added_groups.add(group.name)
         topics: dict[str, list[tuple[int, int, str]]] = {}
         for topic_partition, (offset, metadata) in offsets.items():
             topics.setdefault(topic_partition.topic, []).append(
@@ -87,25 +89,27 @@ class Offsets:
             member=group.member,
             instance=group.instance,
         )
-        await self._until_taken(
-            lambda: state.cluster.ask_group_coordinator(
-                group.name, commit_request, state.seconds_left
+        await self._send_with_retry(
+            lambda: state.cluster.request_group_coordinator(
+                group.name, commit_request, state.remaining
             ),
             f"group {group.name}",
         )
 
-    async def _until_taken(self, send: Callable[[], Coroutine[Any, Any, Any]], target: str) -> None:
+    async def _send_with_retry(
+        self, send: Callable[[], Coroutine[Any, Any, Any]], target: str
+    ) -> None:
         """Repeat a request while its response has only retriable errors."""
-        backoff = PAUSE_FIRST
+        backoff = INITIAL_BACKOFF
         while True:
             try:
-                code = worst(messages.codes_of(await send()))
-                reason = f"{target}: {code_name(code)}"
+                code = most_severe_code(messages.error_codes(await send()))
+                reason = f"{target}: {format_error_code(code)}"
             except KafkaUnavailable as error:
-                code, reason = Code.NETWORK_EXCEPTION, str(error)
-            if code == Code.NONE:
+                code, reason = KafkaErrorCode.NETWORK_EXCEPTION, str(error)
+            if code == KafkaErrorCode.NONE:
                 return
-            if code not in GOES_AGAIN:
-                raise refusal(target, code)
-            backoff = await self._course.pause(backoff, reason)
-            self._course.raise_failure()
+            if code not in RETRIABLE_ERRORS:
+                raise abort_error(target, code)
+            backoff = await self._state.back_off(backoff, reason)
+            self._state.raise_if_failed()

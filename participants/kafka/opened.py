@@ -12,31 +12,31 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.kafka.cluster import Cluster, Producer
-from syncpoint.participants.kafka.finishing import Finisher
-from syncpoint.participants.kafka.ids import Ids
-from syncpoint.participants.kafka.location import Mode
-from syncpoint.participants.kafka.publisher import COMMIT_BEGAN, Publisher
-from syncpoint.participants.kafka.records import Options
-from syncpoint.participants.kafka.replies import timeout_of_ours
-from syncpoint.participants.kafka.timeouts import FOR_EVER_MS, longest_timeout
-from syncpoint.participants.kafka.work import Work
+from syncpoint.participants.kafka.cluster import KafkaCluster, ProducerIdAndEpoch
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
+from syncpoint.participants.kafka.ids import TransactionalIdPool
+from syncpoint.participants.kafka.location import KafkaMode
+from syncpoint.participants.kafka.publisher import SEND_AFTER_COMMIT, BranchProducer
+from syncpoint.participants.kafka.records import ProducerOptions
+from syncpoint.participants.kafka.replies import marked_timeout
+from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS, probe_max_timeout
+from syncpoint.participants.kafka.work import KafkaBranch
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka.participant import Kafka
 
 RECENT_SECONDS = 60.0
-RECENT_MAX = 10_000
-CLOSING_SECONDS_MAX = 2.0
+MAX_RECENT_BRANCHES = 10_000
+CLOSE_TIMEOUT = 2.0
 
-DECISION_SECONDS = 30.0
+DECISION_GRACE_SECONDS = 30.0
 """Time after the transaction's deadline during which a last resource may still be resolved."""
 
 
-class _Entry:
+class _KafkaEnlistment:
     """A transaction's branch here. `lock` lets one task open it while the others wait."""
 
     __slots__ = ("branch", "lock")
@@ -46,7 +46,7 @@ class _Entry:
         self.branch: BranchId | None = None
 
 
-class OpenedKafka:
+class KafkaResourceManager:
     """The resources that a `Kafka` participant holds between `open` and `close`.
 
     No connection is made before `connect`.
@@ -55,56 +55,58 @@ class OpenedKafka:
     def __init__(
         self,
         participant: Kafka,
-        binding: Binding,
-        cluster: Cluster,
-        options: Options,
+        binding: ParticipantBinding,
+        cluster: KafkaCluster,
+        options: ProducerOptions,
     ) -> None:
         self.binding = binding
         self.loop = asyncio.get_running_loop()
         self.process = fork.number
         self.cluster = cluster
-        self.ids = Ids(participant.name, cluster, binding)
-        self.finisher = Finisher(participant.name, cluster, self.ids)
-        self.by_branch: dict[BranchId, Work] = {}
+        self.id_pool = TransactionalIdPool(participant.name, cluster, binding)
+        self.completer = KafkaBranchCompleter(participant.name, cluster, self.id_pool)
+        self.open_branches: dict[BranchId, KafkaBranch] = {}
         self._participant = participant
-        self._timeout_most_ms: int | None = None
-        self._reaching = asyncio.Lock()
+        self._max_timeout_ms: int | None = None
+        self._connect_lock = asyncio.Lock()
         self._options = options
         # Keyed by the object, because reading a transaction's id forces its commit to be logged. An
         # entry lives as long as its transaction, so a finished branch is never followed by a
         # second.
-        self._entries: WeakKeyDictionary[GlobalTransaction, _Entry] = WeakKeyDictionary()
+        self._enlistments: WeakKeyDictionary[GlobalTransaction, _KafkaEnlistment] = (
+            WeakKeyDictionary()
+        )
         self._prepared_at: dict[BranchId, float] = {}
-        self._not_open: Set[BranchId] = frozenset()
+        self._unlisted: Set[BranchId] = frozenset()
 
-    async def reach(self) -> None:
+    async def connect(self) -> None:
         """Connect to the brokers and check that they support the mode. Runs once.
 
         Raises `KafkaUnavailable` while they are unreachable, or `ConfigurationError` with the fix.
         """
-        if self._timeout_most_ms is not None:
+        if self._max_timeout_ms is not None:
             return
-        async with self._reaching:
-            if self._timeout_most_ms is None:
+        async with self._connect_lock:
+            if self._max_timeout_ms is None:
                 name, mode = self._participant.name, self._participant.mode
                 await self.cluster.open()
-                self._timeout_most_ms = await longest_timeout(
+                self._max_timeout_ms = await probe_max_timeout(
                     name, self.cluster, mode, self.binding.log
                 )
 
-    async def publisher(self, transaction: GlobalTransaction) -> Publisher:
+    async def get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
         """Return the transaction's producer, shared by all its tasks, enlisting on first use.
 
         Raises `TransactionError` once the commit has started.
         """
-        enlistment = self._entries.get(transaction)
+        enlistment = self._enlistments.get(transaction)
         branch = None if enlistment is None else enlistment.branch
-        open_branch = self.by_branch.get(branch or await self._in_turn(transaction))
+        open_branch = self.open_branches.get(branch or await self._enlist_once(transaction))
         if open_branch is None or transaction.is_over:
-            raise TransactionError(f"{self._participant.name}: {COMMIT_BEGAN}")
-        return open_branch.publisher
+            raise TransactionError(f"{self._participant.name}: {SEND_AFTER_COMMIT}")
+        return open_branch.producer
 
-    async def _in_turn(self, transaction: GlobalTransaction) -> BranchId:
+    async def _enlist_once(self, transaction: GlobalTransaction) -> BranchId:
         """Return the transaction's branch id. The first task to get here opens the branch."""
         name = self._participant.name
         if transaction.log_id != self.binding.log:
@@ -112,7 +114,7 @@ class OpenedKafka:
                 f"{name} was opened by another coordinator than the one whose transaction runs "
                 "here: one coordinator must have both"
             )
-        enlistment = self._entries.setdefault(transaction, _Entry())
+        enlistment = self._enlistments.setdefault(transaction, _KafkaEnlistment())
         async with enlistment.lock:
             if enlistment.branch is None:
                 # No admission control (`GlobalTransaction.admit`): connections are shared.
@@ -120,37 +122,42 @@ class OpenedKafka:
             return enlistment.branch
 
     async def _begin(self, transaction: GlobalTransaction) -> BranchId:
-        name, is_last_resource = self._participant.name, self._participant.mode is not Mode.PREPARED
+        name, is_last_resource = (
+            self._participant.name,
+            self._participant.mode is not KafkaMode.PREPARED,
+        )
         xid = await transaction.enlist(self._participant, last_resource=is_last_resource)
         if transaction.is_over:
             raise TransactionError(f"{name}: the transaction of {xid} is over")
-        timeout_ms = pooled_timeout_ms = FOR_EVER_MS
+        timeout_ms = pooled_timeout_ms = NO_TIMEOUT_MS
         if is_last_resource:
-            seconds = max(transaction.deadline - self.loop.time(), 0.0) + DECISION_SECONDS
-            assert self._timeout_most_ms is not None
-            timeout_ms = timeout_of_ours(int(seconds * 1000), self._timeout_most_ms)
+            seconds = max(transaction.deadline - self.loop.time(), 0.0) + DECISION_GRACE_SECONDS
+            assert self._max_timeout_ms is not None
+            timeout_ms = marked_timeout(int(seconds * 1000), self._max_timeout_ms)
             # An id's timeout is fixed, so round up to let a few ids serve all transactions.
-            pooled_timeout_ms = timeout_of_ours(
-                1000 << int(seconds).bit_length(), self._timeout_most_ms
+            pooled_timeout_ms = marked_timeout(
+                1000 << int(seconds).bit_length(), self._max_timeout_ms
             )
 
-        async def take_id(seconds: float) -> tuple[str, Producer] | None:
+        async def take_id(seconds: float) -> tuple[str, ProducerIdAndEpoch] | None:
             last_resource_transaction = transaction if is_last_resource else None
-            pooled = await self.ids.take(xid, pooled_timeout_ms, seconds, last_resource_transaction)
+            pooled = await self.id_pool.acquire(
+                xid, pooled_timeout_ms, seconds, last_resource_transaction
+            )
             return None if pooled is None else (pooled.transactional_id, pooled.producer)
 
         deadline = transaction.waits_end
-        producer = Publisher(self.cluster, xid, timeout_ms, self._options, deadline, take_id)
-        self.by_branch[xid.branch] = Work(name, xid, producer)
+        producer = BranchProducer(self.cluster, xid, timeout_ms, self._options, deadline, take_id)
+        self.open_branches[xid.branch] = KafkaBranch(name, xid, producer)
         return xid.branch
 
     # Completion.
 
-    def prepared(self, open_branch: Work) -> None:
+    def mark_prepared(self, open_branch: KafkaBranch) -> None:
         """Record that a branch voted PREPARED. The completer handles it from now on."""
         self.drop(open_branch)
         self._prepared_at[open_branch.xid.branch] = self.loop.time()
-        if len(self._prepared_at) > RECENT_MAX:
+        if len(self._prepared_at) > MAX_RECENT_BRANCHES:
             del self._prepared_at[next(iter(self._prepared_at))]
 
     def is_recent(self, branch: BranchId) -> bool:
@@ -158,45 +165,45 @@ class OpenedKafka:
         prepared_at = self._prepared_at.get(branch)
         return prepared_at is not None and self.loop.time() - prepared_at < RECENT_SECONDS
 
-    def drop(self, open_branch: Work) -> None:
+    def drop(self, open_branch: KafkaBranch) -> None:
         """Stop tracking an open branch."""
-        self.by_branch.pop(open_branch.xid.branch, None)
+        self.open_branches.pop(open_branch.xid.branch, None)
 
-    def ended(self, branch: Branch) -> None:
+    def mark_finished(self, branch: Branch) -> None:
         """Release the resources of a branch that finished at the brokers as decided."""
         self._prepared_at.pop(branch.id, None)
-        self.ids.release(branch.id)
-        self.cluster.forget(str(branch.xid))
+        self.id_pool.release(branch.id)
+        self.cluster.evict_coordinator(str(branch.xid))
 
-    def not_open(self, voted: Set[BranchId]) -> None:
+    def release_unlisted(self, voted: Set[BranchId]) -> None:
         """Handle branches that voted here but that the brokers no longer list as open.
 
         One missing from two consecutive listings was finished by another process: release its id.
         """
-        for branch in voted & self._not_open:
-            self.ids.release(branch)
-        self._not_open = voted
+        for branch in voted & self._unlisted:
+            self.id_pool.release(branch)
+        self._unlisted = voted
 
-    async def give_up(self, open_branch: Work) -> None:
+    async def abandon(self, open_branch: KafkaBranch) -> None:
         """Stop sending for a branch. The caller holds its lock or is closing the participant."""
         self.drop(open_branch)
-        await open_branch.publisher.give_up()
-        if not open_branch.publisher.may_be_open:
-            self.ids.release(open_branch.xid.branch, is_unused=True)
+        await open_branch.producer.abandon()
+        if not open_branch.producer.may_be_open:
+            self.id_pool.release(open_branch.xid.branch, is_unused=True)
 
     async def close(self) -> None:
         """Roll back the branches that have not voted, on a best-effort basis, and disconnect."""
-        open_branches = list(self.by_branch.values())
+        open_branches = list(self.open_branches.values())
         for open_branch in open_branches:
-            await self.give_up(open_branch)
+            await self.abandon(open_branch)
         name = self._participant.name
         rollbacks = [
-            asyncio.ensure_future(self.finisher.roll_back(open_branch.branch(name)))
+            asyncio.ensure_future(self.completer.rollback(open_branch.branch(name)))
             for open_branch in open_branches
-            if open_branch.publisher.may_be_open
+            if open_branch.producer.may_be_open
         ]
         if rollbacks:
-            await asyncio.wait(rollbacks, timeout=CLOSING_SECONDS_MAX)
+            await asyncio.wait(rollbacks, timeout=CLOSE_TIMEOUT)
             for rollback in rollbacks:
                 rollback.cancel()
             await asyncio.gather(*rollbacks, return_exceptions=True)

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.engine.opening import check_name, shown
+from syncpoint.coordinator.engine.opening import check_name, redacted_repr
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     TransactionAborted,
@@ -24,17 +24,17 @@ from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.kafka.outbox_table import TABLE, Waiting
+from syncpoint.participants.kafka.outbox_table import TABLE, TopicBacklog
 from syncpoint.participants.kafka.records import (
     Batch,
-    Options,
-    Record,
-    checked_partition,
-    checked_record,
-    checked_topic,
+    KafkaRecord,
+    ProducerOptions,
+    validate_partition,
+    validate_record,
+    validate_topic,
 )
 
-AGE_SECONDS_MAX = 60.0
+BACKLOG_WARNING_SECONDS = 60.0
 """Age of the oldest row above which `syncpoint check` reports a backlog."""
 
 _UNDEFINED_TABLE = "42P01"
@@ -48,16 +48,16 @@ NO_OFFSETS = (
 )
 
 
-_at_hand: list[Database] = []
+_open_for_admin: list[OutboxDatabase] = []
 """Databases that an admin command currently has open."""
 
-Taken = asyncio.Future[Any]
-_AnyFuture = TypeVar("_AnyFuture", Taken, Future[Any])
-_Unchecked = tuple[object, object, object, object]
-_Rows = tuple[str, int | None, list[Record]]
+SendFuture = asyncio.Future[Any]
+_AnyFuture = TypeVar("_AnyFuture", SendFuture, Future[Any])
+_RawRecord = tuple[object, object, object, object]
+_Rows = tuple[str, int | None, list[KafkaRecord]]
 
 
-class BlockingDatabase(Protocol):
+class BlockingOutboxDatabase(Protocol):
     """The synchronous API of an `OutboxDatabase`."""
 
     def connection(self) -> Any:
@@ -65,11 +65,11 @@ class BlockingDatabase(Protocol):
 
 
 @runtime_checkable
-class Database(Participant, Protocol):
+class OutboxDatabase(Participant, Protocol):
     """A participant that can store outbox rows."""
 
     @property
-    def blocking(self) -> BlockingDatabase:
+    def blocking(self) -> BlockingOutboxDatabase:
         """The synchronous API."""
 
     def connection(self) -> Awaitable[Any]:
@@ -79,11 +79,11 @@ class Database(Participant, Protocol):
 class OutboxBatch(Batch):
     """A batch that also keeps its unencoded records, to insert them as rows."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: ProducerOptions) -> None:
         super().__init__(options)
-        self.records: list[Record] = []
+        self.records: list[KafkaRecord] = []
 
-    def append_record(self, record: Record) -> Any:
+    def append_record(self, record: KafkaRecord) -> Any:
         """See `Batch.append_record`."""
         appended = super().append_record(record)
         if appended is not None:
@@ -94,17 +94,17 @@ class OutboxBatch(Batch):
 class Outbox:
     """The outbox of Kafka participant `name`. `database` is a participant or its name."""
 
-    def __init__(self, name: str, database: object, options: Options) -> None:
-        if not isinstance(database, str | Database):
+    def __init__(self, name: str, database: object, options: ProducerOptions) -> None:
+        if not isinstance(database, str | OutboxDatabase):
             raise ConfigurationError(
-                f"participant {name!r}: outbox is {shown(database)}: give a PostgreSQL "
+                f"participant {name!r}: outbox is {redacted_repr(database)}: give a PostgreSQL "
                 "participant, "
                 'or its name, as outbox=ledger or outbox="ledger"'
             )
         self.name = name
-        self._given = check_name(database) if isinstance(database, str) else database
+        self._configured = check_name(database) if isinstance(database, str) else database
         self._options = options
-        self._database: Database | None = None if isinstance(database, str) else database
+        self._database: OutboxDatabase | None = None if isinstance(database, str) else database
 
     @property
     def identity(self) -> str:
@@ -112,21 +112,24 @@ class Outbox:
         return f"kafka-outbox:{self.name}"
 
     @property
-    def database(self) -> Database:
+    def database(self) -> OutboxDatabase:
         """The participant that stores the rows. Raises `ConfigurationError` until resolved."""
         if self._database is None:
             raise ConfigurationError(
-                f"participant {self.name!r}: its outbox {self._given!r} is known once both are "
+                f"participant {self.name!r}: its outbox {self._configured!r} is known once "
+                "both are "
                 "in Coordinator(participants=[...])"
             )
         return self._database
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
         """Resolve the database among the participants. Raises `ConfigurationError` if missing."""
-        database_name = self._given if isinstance(self._given, str) else self._given.name
+        database_name = (
+            self._configured if isinstance(self._configured, str) else self._configured.name
+        )
         participant = participants.get(database_name)
         if participant is None or (
-            participant is not self._given and not isinstance(self._given, str)
+            participant is not self._configured and not isinstance(self._configured, str)
         ):
             others = ", ".join(name for name in participants if name != self.name) or "no others"
             raise ConfigurationError(
@@ -134,7 +137,7 @@ class Outbox:
                 "participant of this "
                 f"coordinator, which has {others}: name it in Coordinator(participants=[...])"
             )
-        if not isinstance(participant, Database):
+        if not isinstance(participant, OutboxDatabase):
             raise ConfigurationError(
                 f"participant {self.name!r}: its outbox {database_name!r} is a "
                 f"{type(participant).__name__}, "
@@ -149,67 +152,67 @@ class Outbox:
         return OutboxBatch(self._options)
 
     async def send(
-        self, transaction: GlobalTransaction, topic: object, partition: object, record: _Unchecked
-    ) -> Taken:
+        self, transaction: GlobalTransaction, topic: object, partition: object, record: _RawRecord
+    ) -> SendFuture:
         """Insert a row in the current transaction. `record` is (value, key, timestamp, headers).
 
         Raises `TransactionError` for an invalid argument, after which the transaction cannot
         commit, `ConfigurationError` if the table is missing, or any database error.
         """
-        await self._insert(transaction, *self._checked(transaction, topic, partition, record))
-        return _done(asyncio.get_running_loop().create_future())
+        await self._insert(transaction, *self._validate(transaction, topic, partition, record))
+        return _completed(asyncio.get_running_loop().create_future())
 
     async def send_batch(
         self, transaction: GlobalTransaction, batch: object, topic: object, partition: object
-    ) -> Taken:
+    ) -> SendFuture:
         """Like `send`, for the records of a batch, in order."""
-        await self._insert(transaction, *_checked_batch(transaction, batch, topic, partition))
-        return _done(asyncio.get_running_loop().create_future())
+        await self._insert(transaction, *_validate_batch(transaction, batch, topic, partition))
+        return _completed(asyncio.get_running_loop().create_future())
 
-    def send_blocking(self, topic: object, partition: object, record: _Unchecked) -> Future[Any]:
+    def send_blocking(self, topic: object, partition: object, record: _RawRecord) -> Future[Any]:
         """Like `send`, for a synchronous transaction."""
         transaction = required(f"{self.name}.blocking.send()", blocking=True)
-        rows = self._checked(transaction, topic, partition, record)
+        rows = self._validate(transaction, topic, partition, record)
         self._insert_blocking(transaction, *rows)
-        return _done(Future())
+        return _completed(Future())
 
     def send_batch_blocking(self, batch: object, topic: object, partition: object) -> Future[Any]:
         """Like `send_batch`, for a synchronous transaction."""
         transaction = required(f"{self.name}.blocking.send_batch()", blocking=True)
-        rows = _checked_batch(transaction, batch, topic, partition)
+        rows = _validate_batch(transaction, batch, topic, partition)
         self._insert_blocking(transaction, *rows)
-        return _done(Future())
+        return _completed(Future())
 
-    def no_offsets(self, method: str, *, blocking: bool) -> TransactionError:
+    def reject_offsets(self, method: str, *, blocking: bool) -> TransactionError:
         """Doom the transaction, and return the error that `send_offsets` raises in this mode."""
         transaction = required(f"{self.name}.{method}", blocking=blocking)
         transaction.doom(TransactionAborted(NO_OFFSETS))
         return TransactionError(NO_OFFSETS)
 
-    def _checked(
+    def _validate(
         self,
         transaction: GlobalTransaction,
         topic: object,
         partition: object,
-        record: _Unchecked,
+        record: _RawRecord,
     ) -> _Rows:
-        with _dooming(transaction):
-            chosen = None if partition is None else checked_partition(partition)
+        with _doom_on_error(transaction):
+            chosen = None if partition is None else validate_partition(partition)
             max_size = self._options.max_request_size
-            return checked_topic(topic), chosen, [checked_record(*record, max_size)]
+            return validate_topic(topic), chosen, [validate_record(*record, max_size)]
 
     async def _insert(
         self,
         transaction: GlobalTransaction,
         topic: str,
         partition: int | None,
-        records: list[Record],
+        records: list[KafkaRecord],
     ) -> None:
         connection = await self.database.connection()
-        for chunk in _in_pieces(records):
-            with _dooming(transaction), self.explained():
+        for chunk in _chunks(records):
+            with _doom_on_error(transaction), self.translate_errors():
                 await connection.execute(
-                    *outbox_table.insertion(self.name, topic, partition, chunk)
+                    *outbox_table.build_insert(self.name, topic, partition, chunk)
                 )
 
     def _insert_blocking(
@@ -217,15 +220,15 @@ class Outbox:
         transaction: GlobalTransaction,
         topic: str,
         partition: int | None,
-        records: list[Record],
+        records: list[KafkaRecord],
     ) -> None:
         connection = self.database.blocking.connection()
-        for chunk in _in_pieces(records):
-            with _dooming(transaction), self.explained():
-                connection.execute(*outbox_table.insertion(self.name, topic, partition, chunk))
+        for chunk in _chunks(records):
+            with _doom_on_error(transaction), self.translate_errors():
+                connection.execute(*outbox_table.build_insert(self.name, topic, partition, chunk))
 
     @contextmanager
-    def explained(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert schema and privilege errors to a `ConfigurationError` that names the fix."""
         try:
             yield
@@ -263,24 +266,24 @@ class Outbox:
             return await self._create_if_missing()
 
     async def _create_if_missing(self) -> bool:
-        async with self._at_hand() as connection:
-            if await _one(connection, outbox_table.EXISTS):
+        async with self._admin_connection() as connection:
+            if await _fetch_value(connection, outbox_table.EXISTS):
                 return False
-            with self.explained():
+            with self.translate_errors():
                 await connection.execute(outbox_table.CREATE)
             return True
 
-    async def waiting(self) -> list[Waiting]:
+    async def backlog(self) -> list[TopicBacklog]:
         """Return the unpublished rows by topic. Raises `ConfigurationError` without the table."""
-        async with self._at_hand() as connection:
-            with self.explained():
-                rows = await fetch(connection, outbox_table.COUNT, {"participant": self.name})
-            return [Waiting(*row) for row in rows]
+        async with self._admin_connection() as connection:
+            with self.translate_errors():
+                rows = await fetch_rows(connection, outbox_table.COUNT, {"participant": self.name})
+            return [TopicBacklog(*row) for row in rows]
 
     async def check(self) -> Sequence[Finding]:
         """Return the outbox findings for `syncpoint check`, opening the database if needed."""
         try:
-            backlog = await self.waiting()
+            backlog = await self.backlog()
         except TransactionError as error:
             message, _, fix = one_line(error).partition(" Fix: ")
             fix = fix or f"bring {self.database.name} back"
@@ -288,7 +291,7 @@ class Outbox:
         rows = sum(topic.rows for topic in backlog)
         oldest = max((topic.oldest_seconds for topic in backlog), default=0.0)
         summary = f"{TABLE} of {self.database.name} has {rows} waiting"
-        if oldest <= AGE_SECONDS_MAX:
+        if oldest <= BACKLOG_WARNING_SECONDS:
             return [Finding("outbox", Level.OK, summary)]
         return [
             Finding(
@@ -300,12 +303,12 @@ class Outbox:
         ]
 
     @asynccontextmanager
-    async def _at_hand(self) -> AsyncIterator[Any]:
+    async def _admin_connection(self) -> AsyncIterator[Any]:
         """Yield a connection in its own transaction, without the decision log or Kafka."""
         database = self.database
-        while database in _at_hand:  # another outbox has it open, and it opens only once
+        while database in _open_for_admin:  # another outbox has it open, and it opens only once
             await asyncio.sleep(0.01)
-        _at_hand.append(database)
+        _open_for_admin.append(database)
         try:
             coordinator = Coordinator("memory:", cluster="outbox", participants=[database])
             await coordinator.open(sweep=False)
@@ -315,10 +318,10 @@ class Outbox:
             finally:
                 await coordinator.close()
         finally:
-            _at_hand.remove(database)
+            _open_for_admin.remove(database)
 
 
-async def fetch(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:
+async def fetch_rows(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:
     """Return all rows as tuples, regardless of the connection's row factory."""
     from psycopg.rows import tuple_row
 
@@ -328,13 +331,13 @@ async def fetch(connection: Any, statement: str, parameters: Mapping[str, Any]) 
         return rows
 
 
-async def _one(connection: Any, statement: str) -> Any:
-    ((value,),) = await fetch(connection, statement, {})
+async def _fetch_value(connection: Any, statement: str) -> Any:
+    ((value,),) = await fetch_rows(connection, statement, {})
     return value
 
 
 @contextmanager
-def _dooming(transaction: GlobalTransaction) -> Iterator[None]:
+def _doom_on_error(transaction: GlobalTransaction) -> Iterator[None]:
     """Doom the transaction if a record is rejected, since it must not commit without it.
 
     Server errors are left to the server, because they may occur inside a savepoint.
@@ -347,11 +350,11 @@ def _dooming(transaction: GlobalTransaction) -> Iterator[None]:
         raise
 
 
-def _checked_batch(
+def _validate_batch(
     transaction: GlobalTransaction, batch: object, topic: object, partition: object
 ) -> _Rows:
-    with _dooming(transaction):
-        destination = checked_topic(topic), checked_partition(partition)
+    with _doom_on_error(transaction):
+        destination = validate_topic(topic), validate_partition(partition)
         if not isinstance(batch, OutboxBatch):
             raise TransactionError(
                 "batch is not from create_batch(): create one with it, fill it and send it"
@@ -360,12 +363,12 @@ def _checked_batch(
         return *destination, batch.records
 
 
-def _in_pieces(records: list[Record]) -> Iterator[list[Record]]:
-    for start in range(0, len(records), outbox_table.ROWS_A_STATEMENT):
-        yield records[start : start + outbox_table.ROWS_A_STATEMENT]
+def _chunks(records: list[KafkaRecord]) -> Iterator[list[KafkaRecord]]:
+    for start in range(0, len(records), outbox_table.MAX_ROWS_PER_INSERT):
+        yield records[start : start + outbox_table.MAX_ROWS_PER_INSERT]
 
 
-def _done(future: _AnyFuture) -> _AnyFuture:
+def _completed(future: _AnyFuture) -> _AnyFuture:
     """Complete the future with None, since the record has no offset yet."""
     future.set_result(None)
     return future

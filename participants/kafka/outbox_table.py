@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.participants.kafka.records import Record
+from syncpoint.participants.kafka.records import KafkaRecord
 
 TABLE = "syncpoint_outbox"
 
@@ -37,7 +37,7 @@ EXISTS = f"SELECT to_regclass('{TABLE}') IS NOT NULL"
 
 _ROW = "(%s, %s, %s::int, %s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
 _COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
-ROWS_A_STATEMENT = 500
+MAX_ROWS_PER_INSERT = 500
 """PostgreSQL allows 65,535 parameters per statement, and a row has eight."""
 
 # Only the holder of this lock publishes. The prepared branch keeps it, so no relay can overtake one
@@ -80,16 +80,16 @@ SELECT topic, count(*), min(id),
 """
 
 
-class Row(msgspec.Struct, frozen=True, gc=False):
+class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     """An unpublished record in the outbox table."""
 
     id: int
     topic: str
     partition: int | None
-    record: Record
+    record: KafkaRecord
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class TopicBacklog(msgspec.Struct, frozen=True):
     """A topic's unpublished rows: their count, the first id and the age of the oldest."""
 
     topic: str
@@ -98,8 +98,8 @@ class Waiting(msgspec.Struct, frozen=True):
     oldest_seconds: float
 
 
-def insertion(
-    participant: str, topic: str, partition: int | None, records: Sequence[Record]
+def build_insert(
+    participant: str, topic: str, partition: int | None, records: Sequence[KafkaRecord]
 ) -> tuple[str, list[Any]]:
     """Return the statement and parameters that insert these records in order."""
     statement = f"INSERT INTO {TABLE} ({_COLUMNS}) VALUES {', '.join([_ROW] * len(records))}"
@@ -112,8 +112,8 @@ def insertion(
     return statement, parameters
 
 
-def read_row(columns: Sequence[Any]) -> Row:
+def parse_row(columns: Sequence[Any]) -> OutboxRow:
     """Convert a row returned by `TAKE`."""
     id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns
     headers = list(zip(header_keys or (), header_values or (), strict=True))
-    return Row(id_, topic, partition, Record(value, key, timestamp_ms, headers))
+    return OutboxRow(id_, topic, partition, KafkaRecord(value, key, timestamp_ms, headers))

@@ -26,7 +26,7 @@ from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
-    Ending,
+    BranchOutcome,
     LogId,
     TransactionId,
     Verdict,
@@ -34,25 +34,31 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding, Finding, Holding, Participant, Send
+from syncpoint.coordinator.participant import (
+    Finding,
+    Participant,
+    ParticipantBinding,
+    ResourceBranchState,
+    SendRequest,
+)
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.kafka import private
 from syncpoint.participants.kafka.blocking import BlockingKafka
-from syncpoint.participants.kafka.cluster import Cluster, KafkaUnavailable
-from syncpoint.participants.kafka.location import REQUEST_TIMEOUT, Location, Mode
-from syncpoint.participants.kafka.opened import OpenedKafka
-from syncpoint.participants.kafka.operating.check import inspect, role_sql
-from syncpoint.participants.kafka.operating.show import holdings_of
+from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable
+from syncpoint.participants.kafka.location import REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.opened import KafkaResourceManager
+from syncpoint.participants.kafka.operating.check import acl_commands, check_cluster
+from syncpoint.participants.kafka.operating.show import describe_branches
 from syncpoint.participants.kafka.outbox import Outbox
-from syncpoint.participants.kafka.publisher import Publisher
-from syncpoint.participants.kafka.records import Batch, Headers, Options, Record
-from syncpoint.participants.kafka.work import NOTHING_WRITTEN
+from syncpoint.participants.kafka.publisher import BranchProducer
+from syncpoint.participants.kafka.records import Batch, Headers, KafkaRecord, ProducerOptions
+from syncpoint.participants.kafka.work import READ_ONLY_TOKEN
 
 _T = TypeVar("_T")
 
-_of_parents: list[OpenedKafka] = []
+_inherited_from_parent: list[KafkaResourceManager] = []
 """Resource managers inherited through a fork.
 
 They are never used or garbage collected, because their sockets belong to the parent.
@@ -86,7 +92,7 @@ class Kafka:
         name: str,
         bootstrap_servers: str | Iterable[str],
         *,
-        mode: str = Mode.PREPARED,
+        mode: str = KafkaMode.PREPARED,
         outbox: object = None,
         request_timeout: float = REQUEST_TIMEOUT,
         max_batch_size: int = 16_384,
@@ -96,18 +102,18 @@ class Kafka:
         **security: Any,
     ) -> None:
         self._name = check_name(name)
-        self.mode = Mode.read(name, mode)
-        self.location = Location.of(
+        self.mode = KafkaMode.parse(name, mode)
+        self.location = KafkaConnectionConfig.from_options(
             name, bootstrap_servers, request_timeout=request_timeout, **security
         )
-        self._options = Options(
+        self._options = ProducerOptions(
             max_batch_size,
             max_request_size,
             compression_type,
             linger_ms,
             replication_seconds=self.location.request_timeout * 0.8,
         ).check(name)
-        if self.mode is Mode.OUTBOX:
+        if self.mode is KafkaMode.OUTBOX:
             if outbox is None:
                 raise ConfigurationError(
                     f"participant {name!r}: mode outbox keeps records in a database until they are "
@@ -120,7 +126,7 @@ class Kafka:
             )
         self.outbox = None if outbox is None else Outbox(name, outbox, self._options)
         """The outbox that stores records in mode `outbox`, otherwise None."""
-        self._open: OpenedKafka | None = None
+        self._manager: KafkaResourceManager | None = None
         self.blocking = BlockingKafka(self)
         """The synchronous API."""
 
@@ -168,8 +174,8 @@ class Kafka:
             coroutine = self.outbox.send(transaction, topic, partition, row)
         else:
             record = topic, value, key, partition, timestamp_ms, headers
-            coroutine = self._have_published(transaction, Publisher.send, *record)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send", coroutine)
+            coroutine = self._call_producer(transaction, BranchProducer.send, *record)
+        return transaction.hooks.await_tracker.track_as(f"{self._name}.send", coroutine)
 
     def create_batch(self) -> Batch:
         """Create an empty batch to fill and pass to `send_batch`.
@@ -206,8 +212,8 @@ class Kafka:
             coroutine = self.outbox.send_batch(transaction, batch, topic, partition)
         else:
             record = batch, topic, partition
-            coroutine = self._have_published(transaction, Publisher.send_batch, *record)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send_batch", coroutine)
+            coroutine = self._call_producer(transaction, BranchProducer.send_batch, *record)
+        return transaction.hooks.await_tracker.track_as(f"{self._name}.send_batch", coroutine)
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> Coroutine[Any, Any, None]:
         """Commit a consumer group's offsets if and only if the transaction commits.
@@ -225,10 +231,10 @@ class Kafka:
             TransactionAborted: As for `send`.
         """
         if self.outbox is not None:
-            raise self.outbox.no_offsets("send_offsets()", blocking=False)
+            raise self.outbox.reject_offsets("send_offsets()", blocking=False)
         transaction = required(f"{self._name}.send_offsets()", blocking=False)
-        coroutine = self._have_published(transaction, Publisher.send_offsets, offsets, group)
-        return transaction.hooks.handed_out.verb(f"{self._name}.send_offsets", coroutine)
+        coroutine = self._call_producer(transaction, BranchProducer.send_offsets, offsets, group)
+        return transaction.hooks.await_tracker.track_as(f"{self._name}.send_offsets", coroutine)
 
     # Participant interface.
 
@@ -246,7 +252,7 @@ class Kafka:
                     "their branches could not be told apart: configure it once"
                 )
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         """Connect and check that the brokers support the mode.
 
         In mode `outbox` the brokers are not contacted until a relay sends.
@@ -262,20 +268,22 @@ class Kafka:
                 unsuitable.
         """
         private.verify()
-        manager = self._open
+        manager = self._manager
         if manager is not None and (manager.process != fork.number or manager.loop.is_closed()):
             await self.close()
-        if self._open is not None:
+        if self._manager is not None:
             raise ConfigurationError(
                 f"participant {self._name!r} is open already, for cluster "
-                f"{self._open.binding.cluster!r}: give each coordinator a participant of its own"
+                f"{self._manager.binding.cluster!r}: give each coordinator a participant of its own"
             )
-        manager = OpenedKafka(self, binding, Cluster(self._name, self.location), self._options)
+        manager = KafkaResourceManager(
+            self, binding, KafkaCluster(self._name, self.location), self._options
+        )
         if self.outbox is not None:  # writing outbox rows needs no broker
-            self._open = manager
+            self._manager = manager
             return self.outbox.identity
         try:
-            await manager.reach()
+            await manager.connect()
         except KafkaUnavailable as error:
             await manager.close()
             raise ConfigurationError(
@@ -284,103 +292,103 @@ class Kafka:
         except BaseException:
             await manager.close()
             raise
-        self._open = manager
+        self._manager = manager
         return manager.cluster.identity
 
     async def close(self) -> None:
         """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
-        manager, self._open = self._open, None
+        manager, self._manager = self._manager, None
         if manager is None:
             return
         if manager.process != fork.number:
-            _of_parents.append(manager)
+            _inherited_from_parent.append(manager)
         elif not manager.loop.is_closed():  # else its loop ended without closing the coordinator
             await manager.close()
 
     async def prepare(self, xid: Xid) -> Vote:
         """Vote once all records and offsets are acknowledged. See `Participant.prepare`."""
-        manager = self._opened()
-        open_branch = manager.by_branch.get(xid.branch)
+        manager = self._require_manager()
+        open_branch = manager.open_branches.get(xid.branch)
         if open_branch is None:
             reason = f"nothing is open in {self._name} under branch {xid}"
             return Vote(VoteKind.ABORTED, reason=reason)
         async with open_branch.lock:
             vote = await open_branch.prepare()
             if vote.kind is VoteKind.PREPARED:
-                manager.prepared(open_branch)
+                manager.mark_prepared(open_branch)
             return vote
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         """Commit a branch. See `Participant.commit`. `KafkaUnavailable` may be retried."""
-        manager = await self._reached()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = await self._connected_manager()
+        open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
             async with open_branch.lock:
                 if not open_branch.is_read_only:
                     raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
-                await manager.give_up(open_branch)
+                await manager.abandon(open_branch)
                 return FINISHED
-        if branch.token == NOTHING_WRITTEN:
+        if branch.token == READ_ONLY_TOKEN:
             return FINISHED
         recent = manager.is_recent(branch.id)
-        ending = await manager.finisher.commit(branch, recent=recent)
+        ending = await manager.completer.commit(branch, recent=recent)
         if ending == FINISHED:
-            manager.ended(branch)
+            manager.mark_finished(branch)
         return ending
 
-    def prepare_at_once(self, xid: Xid) -> Send | None:
-        """Return the fast-path prepare, if available. See `Prompt.prepare_at_once`."""
-        manager = self._opened()
-        open_branch = manager.by_branch.get(xid.branch)
-        send = None if open_branch is None else open_branch.prepare_at_once()
+    def prepare_at_once(self, xid: Xid) -> SendRequest | None:
+        """Return the fast-path prepare, if available. See `FastPathParticipant.prepare_at_once`."""
+        manager = self._require_manager()
+        open_branch = manager.open_branches.get(xid.branch)
+        send = None if open_branch is None else open_branch.prepare_nowait()
         if open_branch is None or send is None:
             return None
 
         def prepare(on_vote: Callable[[Vote | Exception], None]) -> None:
             def on_result(result: Vote | Exception) -> None:
                 if isinstance(result, Vote) and result.kind is VoteKind.PREPARED:
-                    manager.prepared(open_branch)
+                    manager.mark_prepared(open_branch)
                 on_vote(result)
 
             send(on_result)
 
         return prepare
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
-        """Return the fast-path commit, if available. See `Prompt.commit_at_once`."""
-        manager = self._opened()
-        send = manager.finisher.commit_at_once(branch) if manager.is_recent(branch.id) else None
+    def commit_at_once(self, branch: Branch) -> SendRequest | None:
+        """Return the fast-path commit, if available. See `FastPathParticipant.commit_at_once`."""
+        manager = self._require_manager()
+        send = manager.completer.commit_nowait(branch) if manager.is_recent(branch.id) else None
         if send is None:
             return None
 
-        def commit(on_done: Callable[[Ending | None], None]) -> None:
-            def on_result(ending: Ending | None) -> None:
+        def commit(on_done: Callable[[BranchOutcome | None], None]) -> None:
+            def on_result(ending: BranchOutcome | None) -> None:
                 if ending is not None:
-                    manager.ended(branch)
+                    manager.mark_finished(branch)
                 on_done(ending)
 
             send(on_result)
 
         return commit
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         """Roll back a branch. See `Participant.rollback`. `KafkaUnavailable` may be retried."""
-        manager = await self._reached()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = await self._connected_manager()
+        open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
             async with open_branch.lock:
-                await open_branch.publisher.give_up()  # no Produce may follow the abort
-                if not open_branch.publisher.may_be_open:
-                    await manager.give_up(open_branch)
+                await open_branch.producer.abandon()  # no Produce may follow the abort
+                if not open_branch.producer.may_be_open:
+                    await manager.abandon(open_branch)
                     return FINISHED
                 branch = open_branch.branch(self._name)
-        if branch.token == NOTHING_WRITTEN:
+        if branch.token == READ_ONLY_TOKEN:
             return FINISHED
-        ending = await manager.finisher.roll_back(branch)
+        ending = await manager.completer.rollback(branch)
         if open_branch is not None:
             manager.drop(open_branch)
         if ending == FINISHED:
-            manager.ended(branch)
+            manager.mark_finished(branch)
         return ending
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
@@ -388,37 +396,37 @@ class Kafka:
 
         EndTxn is the decision; the broker serializes competing commits and aborts.
         """
-        manager = await self._reached()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = await self._connected_manager()
+        open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
             if commit:
                 raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
             async with open_branch.lock:
-                await manager.give_up(open_branch)
-        verdict = await manager.finisher.ask(branch, commit=commit)
-        manager.ended(branch)
+                await manager.abandon(open_branch)
+        verdict = await manager.completer.resolve_last_resource(branch, commit=commit)
+        manager.mark_finished(branch)
         return verdict
 
     async def recover(self) -> Collection[Branch]:
         """Return this decision log's open branches on all brokers, prepared or not."""
-        manager = await self._reached()
-        voted_branches = manager.ids.held - manager.by_branch.keys()
-        branches = await manager.finisher.recover(manager.binding.log)
-        manager.not_open(voted_branches - {branch.id for branch in branches})
+        manager = await self._connected_manager()
+        voted_branches = manager.id_pool.held - manager.open_branches.keys()
+        branches = await manager.completer.recover(manager.binding.log)
+        manager.release_unlisted(voted_branches - {branch.id for branch in branches})
         return branches
 
     # Diagnostics.
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Check the brokers, topics and outbox. See `Checkable.check`."""
-        findings = await inspect(self._name, self.location, self.mode, log, settings)
+        findings = await check_cluster(self._name, self.location, self.mode, log, settings)
         return findings if self.outbox is None else [*findings, *await self.outbox.check()]
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unacknowledged sends. See `TellsWaits.waits_of`."""
-        open_branches = [] if self._open is None else self._open.by_branch.values()
+        """Describe a transaction's unacknowledged sends. See `WaitReporter.waits_of`."""
+        open_branches = [] if self._manager is None else self._manager.open_branches.values()
         descriptions = [
-            open_branch.publisher.waits
+            open_branch.producer.wait_description
             for open_branch in open_branches
             if open_branch.xid.transaction == transaction
         ]
@@ -426,60 +434,60 @@ class Kafka:
 
     def role_sql(self) -> str:
         """Return shell commands that grant the required ACLs. See `Checkable.role_sql`."""
-        return role_sql(self._name, self.location)
+        return acl_commands(self._name, self.location)
 
-    async def holdings(self, branches: Collection[Branch]) -> Sequence[Holding]:
-        """Describe the branches' state at the brokers. See `ShowsHoldings.holdings`."""
-        manager = await self._reached()
-        located = [await manager.finisher.located(branch) for branch in branches]
-        return await holdings_of(self._name, manager.cluster, str(self.location), located)
+    async def holdings(self, branches: Collection[Branch]) -> Sequence[ResourceBranchState]:
+        """Describe the branches' state at the brokers. See `BranchStateReporter.holdings`."""
+        manager = await self._connected_manager()
+        located = [await manager.completer.with_token(branch) for branch in branches]
+        return await describe_branches(self._name, manager.cluster, str(self.location), located)
 
     def __repr__(self) -> str:
-        state = "open" if self._open is not None else "closed"
+        state = "open" if self._manager is not None else "closed"
         return f"<Kafka {self._name!r} {self.location} {self.mode} {state}>"
 
     # Internals.
 
-    async def cluster(self) -> Cluster:
+    async def cluster(self) -> KafkaCluster:
         """Return the connected cluster client, for requests outside a transaction.
 
         Raises:
             ConfigurationError: The participant is not open, or the brokers are unsuitable.
             KafkaUnavailable: The brokers are unreachable.
         """
-        return (await self._reached()).cluster
+        return (await self._connected_manager()).cluster
 
-    async def _publish(self, topic: str, partition: int | None, record: Record) -> None:
+    async def _publish(self, topic: str, partition: int | None, record: KafkaRecord) -> None:
         """Send an outbox row's record in the relay's transaction. Raises like `send`."""
         transaction = required(f"{self._name}: a relay", blocking=False)
-        await self._have_published(transaction, Publisher.send_record, topic, partition, record)
+        await self._call_producer(transaction, BranchProducer.send_record, topic, partition, record)
 
     def _new_batch(self) -> Batch:
-        self._opened()
+        self._require_manager()
         return Batch(self._options) if self.outbox is None else self.outbox.create_batch()
 
-    async def _have_published(
+    async def _call_producer(
         self, transaction: GlobalTransaction, method: Callable[..., Awaitable[_T]], *arguments: Any
     ) -> _T:
         """Call `method` on the transaction's producer."""
-        producer = await (await self._reached()).publisher(transaction)
+        producer = await (await self._connected_manager()).get_producer(transaction)
         return await method(producer, *arguments)
 
-    async def _reached(self) -> OpenedKafka:
+    async def _connected_manager(self) -> KafkaResourceManager:
         """Return the resource manager, connecting first if needed (only in mode `outbox`)."""
-        manager = self._opened()
-        await manager.reach()
+        manager = self._require_manager()
+        await manager.connect()
         return manager
 
-    def _opened(self) -> OpenedKafka:
-        if self._open is None:
+    def _require_manager(self) -> KafkaResourceManager:
+        if self._manager is None:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"
             )
-        if self._open.process != fork.number:
+        if self._manager.process != fork.number:
             raise ConfigurationError(
                 f"participant {self._name!r} was opened before a fork: the child process must open "
                 "a coordinator of its own"
             )
-        return self._open
+        return self._manager

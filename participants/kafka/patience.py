@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import asyncio
 
-PAUSE_FIRST, PAUSE_MOST = 0.01, 0.25
+INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 0.25
 
 
-class Patience:
+class RequestRetryBudget:
     """Allows retries, with exponential backoff, for `seconds` from its creation."""
 
-    __slots__ = ("_clock", "_pause", "_until")
+    __slots__ = ("_backoff", "_clock", "_deadline")
 
     def __init__(self, seconds: float) -> None:
         self._clock = asyncio.get_running_loop().time
-        self._until = self._clock() + seconds
-        self._pause = PAUSE_FIRST
+        self._deadline = self._clock() + seconds
+        self._backoff = INITIAL_BACKOFF
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds until the deadline; zero or negative once it has passed."""
-        return self._until - self._clock()
+        return self._deadline - self._clock()
 
-    async def pause(self) -> bool:
+    async def back_off(self) -> bool:
         """Sleep before a retry, at most until the deadline. Return whether time remains."""
-        await asyncio.sleep(min(self._pause, max(self.left, 0)))
-        self._pause = min(self._pause * 2, PAUSE_MOST)
-        return self.left > 0
+        await asyncio.sleep(min(self._backoff, max(self.remaining, 0)))
+        self._backoff = min(self._backoff * 2, MAX_BACKOFF)
+        return self.remaining > 0

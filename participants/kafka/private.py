@@ -26,7 +26,7 @@ from aiokafka.record.default_records import (  # type: ignore[import-untyped]
 )
 
 from syncpoint.coordinator.runtime.private_names import class_uses, require_names
-from syncpoint.participants.kafka.wire import CLIENT
+from syncpoint.participants.kafka.wire import CLIENT_ID
 
 __all__ = [
     "DefaultPartitioner",
@@ -70,10 +70,10 @@ async def connect(host: str, port: int, security: Mapping[str, Any]) -> Any:
 
     Raises `OSError`, `KafkaError`, or any exception of the SASL mechanism.
     """
-    connection = Connection(
+    connection = SessionTrackingConnection(
         host,
         port,
-        client_id=CLIENT.decode(),
+        client_id=CLIENT_ID.decode(),
         request_timeout_ms=_FOREVER_MS,
         **security,
     )
@@ -83,16 +83,16 @@ async def connect(host: str, port: int, security: Mapping[str, Any]) -> Any:
     return connection
 
 
-class Connection(AIOKafkaConnection):  # type: ignore[misc]
+class SessionTrackingConnection(AIOKafkaConnection):  # type: ignore[misc]
     """An aiokafka connection that records the SASL session lifetime (KIP-368)."""
 
     session_ms = 0
 
     def send(self, request: Any, expect_response: bool = True) -> Awaitable[Any]:
         pending: Awaitable[Any] = super().send(request, expect_response)
-        return self._heard(pending)
+        return self._record_session_lifetime(pending)
 
-    async def _heard(self, pending: Awaitable[Any]) -> Any:
+    async def _record_session_lifetime(self, pending: Awaitable[Any]) -> Any:
         response = await pending
         self.session_ms = getattr(response, "session_lifetime_ms", 0) or self.session_ms
         return response

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-FOR_EVER_MS = 2_147_483_647
+NO_TIMEOUT_MS = 2_147_483_647
 """The `transaction.max.timeout.ms` that mode `prepared` needs. Kafka's default is 900000."""
 
 
-class Place(msgspec.Struct, frozen=True):
+class BrokerPorts(msgspec.Struct, frozen=True):
     """A broker's node id, client port and controller port."""
 
     number: int
@@ -20,7 +20,7 @@ class Place(msgspec.Struct, frozen=True):
     controller_port: int
 
 
-def server_properties(node: Place, nodes: Sequence[Place]) -> dict[str, str]:
+def server_properties(node: BrokerPorts, nodes: Sequence[BrokerPorts]) -> dict[str, str]:
     """Return one broker's settings, tuned for fast startup and a small footprint."""
     broker, controller = f"127.0.0.1:{node.port}", f"127.0.0.1:{node.controller_port}"
     voters = ",".join(f"{voter.number}@127.0.0.1:{voter.controller_port}" for voter in nodes)
@@ -42,7 +42,7 @@ def server_properties(node: Place, nodes: Sequence[Place]) -> dict[str, str]:
         "transaction.state.log.num.partitions": "4",
         "transaction.state.log.replication.factor": str(replicas),
         "transaction.state.log.min.isr": str(in_sync),
-        "transaction.max.timeout.ms": str(FOR_EVER_MS),
+        "transaction.max.timeout.ms": str(NO_TIMEOUT_MS),
         "group.initial.rebalance.delay.ms": "0",
         "log.cleaner.dedupe.buffer.size": "2097152",
         "broker.session.timeout.ms": "3000",

@@ -18,20 +18,20 @@ from syncpoint.participants.kafka.cluster import TopicPartition
 
 Headers = Sequence[tuple[str, bytes | None]]
 
-_TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+_TOPIC_PATTERN = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _BYTES = (bytes, bytearray, memoryview)
 _CODECS = {None: 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 """Kafka's protocol code for each compression type."""
 
-_estimate = private.DefaultRecordBatchBuilder.estimate_size_in_bytes
-_partition = private.DefaultPartitioner()
+_estimate_size = private.DefaultRecordBatchBuilder.estimate_size_in_bytes
+_partitioner = private.DefaultPartitioner()
 
 INT32_MAX = 2**31 - 1
 INT64_MAX = 2**63 - 1
-LINGER_MS_MAX = 60_000
+MAX_LINGER_MS = 60_000
 
 
-class Options(msgspec.Struct, frozen=True):
+class ProducerOptions(msgspec.Struct, frozen=True):
     """Batching options. Sizes are in bytes.
 
     Attributes:
@@ -52,7 +52,7 @@ class Options(msgspec.Struct, frozen=True):
     def codec(self) -> int:
         return _CODECS[self.compression_type]
 
-    def check(self, name: str) -> Options:
+    def check(self, name: str) -> ProducerOptions:
         """Return these options, or raise `ConfigurationError` naming the invalid one."""
         for option in ("max_batch_size", "max_request_size"):
             size = getattr(self, option)
@@ -67,10 +67,10 @@ class Options(msgspec.Struct, frozen=True):
                 f"max_request_size {self.max_request_size}: lower it, or raise the other"
             )
         linger = self.linger_ms
-        if not isinstance(linger, int | float) or not 0 <= linger <= LINGER_MS_MAX:
+        if not isinstance(linger, int | float) or not 0 <= linger <= MAX_LINGER_MS:
             raise ConfigurationError(
                 f"participant {name!r}: linger_ms must be a number of milliseconds up to "
-                f"{LINGER_MS_MAX}, not {linger!r}"
+                f"{MAX_LINGER_MS}, not {linger!r}"
             )
         kinds = ", ".join(kind for kind in _CODECS if kind)
         if self.compression_type not in _CODECS:
@@ -86,7 +86,7 @@ class Options(msgspec.Struct, frozen=True):
         return self
 
 
-class Record(msgspec.Struct, frozen=True, gc=False):
+class KafkaRecord(msgspec.Struct, frozen=True, gc=False):
     """A validated record."""
 
     value: bytes | None
@@ -95,27 +95,27 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     headers: list[tuple[str, bytes | None]]
 
 
-def checked_record(
+def validate_record(
     value: object,
     key: object,
     timestamp_ms: object,
     headers: object,
     max_size: int,
     own_headers: Iterable[tuple[str, bytes]] = (),
-) -> Record:
+) -> KafkaRecord:
     """Build a record, or raise `TransactionError` naming the invalid argument.
 
     `own_headers` are appended after the caller's headers.
     """
-    record = Record(
-        _checked_bytes("value", value),
-        _checked_bytes("key", key),
-        _checked_timestamp(timestamp_ms),
-        [*_checked_headers(headers), *own_headers],
+    record = KafkaRecord(
+        _validate_bytes("value", value),
+        _validate_bytes("key", key),
+        _validate_timestamp(timestamp_ms),
+        [*_validate_headers(headers), *own_headers],
     )
     if record.value is None and record.key is None:
         raise TransactionError("a record needs a value, a key, or both, but both are None")
-    size = _estimate(record.key, record.value, record.headers)
+    size = _estimate_size(record.key, record.value, record.headers)
     if size > max_size:
         raise TransactionError(
             f"a record has {size} bytes, and max_request_size allows {max_size}: make it smaller, "
@@ -124,87 +124,91 @@ def checked_record(
     return record
 
 
-def checked_topic(topic: object) -> str:
+def validate_topic(topic: object) -> str:
     """Return a topic name that passes Kafka's `Topic.validate`, or raise `TransactionError`."""
     if not isinstance(topic, str):
-        raise TransactionError(f"topic must be a str, not {_kind(topic)}")
-    if not _TOPIC.fullmatch(topic) or topic in (".", ".."):
+        raise TransactionError(f"topic must be a str, not {_describe_type(topic)}")
+    if not _TOPIC_PATTERN.fullmatch(topic) or topic in (".", ".."):
         raise TransactionError(
             f"topic is {topic!r:.300}: a name has 1 to 249 letters, digits, dots, '_' and '-'"
         )
     return topic
 
 
-def checked_partition(partition: object) -> int:
+def validate_partition(partition: object) -> int:
     if not isinstance(partition, int) or isinstance(partition, bool):
-        raise TransactionError(f"partition must be an int, not {_kind(partition)}")
+        raise TransactionError(f"partition must be an int, not {_describe_type(partition)}")
     if not 0 <= partition <= INT32_MAX:
         raise TransactionError(f"partition is {partition}: partitions are counted from 0")
     return partition
 
 
-def partition_of(key: bytes | None, partitions: Sequence[int]) -> int:
+def partition_for_key(key: bytes | None, partitions: Sequence[int]) -> int:
     """Return the key's partition as other clients compute it (murmur2), or a random one if None."""
-    return int(_partition(key, sorted(partitions), list(partitions)))
+    return int(_partitioner(key, sorted(partitions), list(partitions)))
 
 
-def _checked_bytes(argument: str, value: object) -> bytes | None:
+def _validate_bytes(argument: str, value: object) -> bytes | None:
     if value is None or isinstance(value, _BYTES):
         return None if value is None else bytes(value)
-    raise TransactionError(f"{argument} must be bytes or None, not {_kind(value)}: encode it first")
+    raise TransactionError(
+        f"{argument} must be bytes or None, not {_describe_type(value)}: encode it first"
+    )
 
 
-def _checked_timestamp(timestamp_ms: object) -> int | None:
+def _validate_timestamp(timestamp_ms: object) -> int | None:
     if timestamp_ms is None:
         return None
     expected = "timestamp_ms must be an int of milliseconds since the epoch, or None"
     if not isinstance(timestamp_ms, int) or isinstance(timestamp_ms, bool):
-        raise TransactionError(f"{expected}, not {_kind(timestamp_ms)}")
+        raise TransactionError(f"{expected}, not {_describe_type(timestamp_ms)}")
     if not 0 <= timestamp_ms <= INT64_MAX:
         raise TransactionError(f"{expected}, not {timestamp_ms}")
     return timestamp_ms
 
 
-def _checked_headers(headers: object) -> list[tuple[str, bytes | None]]:
+def _validate_headers(headers: object) -> list[tuple[str, bytes | None]]:
     if headers is None:
         return []
     if not isinstance(headers, list | tuple):
         raise TransactionError(
-            f"headers must be a list of (str, bytes) pairs, not {_kind(headers)}"
+            f"headers must be a list of (str, bytes) pairs, not {_describe_type(headers)}"
         )
     checked: list[tuple[str, bytes | None]] = []
     for header in headers:
         if not isinstance(header, list | tuple) or len(header) != 2:
-            raise TransactionError(f"headers must contain (str, bytes) pairs, not {_kind(header)}")
+            raise TransactionError(
+                f"headers must contain (str, bytes) pairs, not {_describe_type(header)}"
+            )
         key, value = header
         if not isinstance(key, str):
-            raise TransactionError(f"the key of a header must be a str, not {_kind(key)}")
-        checked.append((key, _checked_bytes(f"the value of header {key!r}", value)))
+            raise TransactionError(f"the key of a header must be a str, not {_describe_type(key)}")
+        checked.append((key, _validate_bytes(f"the value of header {key!r}", value)))
     return checked
 
 
-def checked_offsets(offsets: object) -> dict[TopicPartition, tuple[int, str]]:
+def validate_offsets(offsets: object) -> dict[TopicPartition, tuple[int, str]]:
     """Normalize offsets, given as ints or `OffsetAndMetadata`, to (offset, metadata) pairs."""
     if not isinstance(offsets, Mapping):
         raise TransactionError(
-            f"offsets must be a dict keyed by TopicPartition, not {_kind(offsets)}"
+            f"offsets must be a dict keyed by TopicPartition, not {_describe_type(offsets)}"
         )
     checked: dict[TopicPartition, tuple[int, str]] = {}
     for partition, given in offsets.items():
         if not isinstance(partition, tuple) or len(partition) != 2:
             raise TransactionError(
                 "the keys of offsets must be TopicPartition(topic, partition), not "
-                f"{_kind(partition)}"
+                f"{_describe_type(partition)}"
             )
         topic_partition = TopicPartition(
-            checked_topic(partition[0]), checked_partition(partition[1])
+            validate_topic(partition[0]), validate_partition(partition[1])
         )
         offset, metadata = given if isinstance(given, tuple) and len(given) == 2 else (given, "")
         if not _is_int(offset) or offset < 0 or not isinstance(metadata, str):
             raise TransactionError(
                 f"the offset of {topic_partition.topic}[{topic_partition.partition}] must "
                 "be a non-negative int or an "
-                f"OffsetAndMetadata, not {offset if _is_int(offset) else _kind(given)}"
+                f"OffsetAndMetadata, not {offset if _is_int(offset) else _describe_type(given)}"
             )
         checked[topic_partition] = offset, metadata
     return checked
@@ -216,8 +220,8 @@ class Batch:
     Create one with `Kafka.create_batch()` and pass it to `Kafka.send_batch()` once.
     """
 
-    def __init__(self, options: Options) -> None:
-        self._size_max = options.max_request_size
+    def __init__(self, options: ProducerOptions) -> None:
+        self._max_record_size = options.max_request_size
         self._builder = private.DefaultRecordBatchBuilder(
             magic=2,
             compression_type=options.codec,
@@ -229,7 +233,7 @@ class Batch:
         )
         self._count = 0
         self._closed = False
-        self._is_given = False
+        self._is_sent = False
 
     def append(
         self,
@@ -254,10 +258,10 @@ class Batch:
         Raises:
             TransactionError: An argument is invalid.
         """
-        record = checked_record(value, key, timestamp, headers, self._size_max)
+        record = validate_record(value, key, timestamp, headers, self._max_record_size)
         return self.append_record(record)
 
-    def append_record(self, record: Record) -> Any:
+    def append_record(self, record: KafkaRecord) -> Any:
         """Like `append`, for a record that is already validated."""
         if self._closed:
             return None
@@ -296,9 +300,9 @@ class Batch:
         Raises:
             TransactionError: The batch was already sent.
         """
-        if self._is_given:
+        if self._is_sent:
             raise TransactionError("the batch was sent before: make another with create_batch()")
-        self._is_given = True
+        self._is_sent = True
         self._closed = True
 
     def build(self, producer_id: int, epoch: int, sequence: int) -> bytes:
@@ -321,5 +325,5 @@ def _is_int(value: object) -> Any:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def _kind(value: object) -> str:
+def _describe_type(value: object) -> str:
     return "None" if value is None else f"a {type(value).__name__}"

@@ -28,23 +28,23 @@ from syncpoint.coordinator.errors import (
     TransactionError,
     one_line,
 )
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, retry_level
+from syncpoint.coordinator.runtime.logs import describe_error_type, log_event, retry_level
 from syncpoint.participants.kafka import outbox_table
 from syncpoint.participants.kafka.connections import KafkaUnavailable
-from syncpoint.participants.kafka.outbox import fetch
-from syncpoint.participants.kafka.outbox_table import TABLE, Row
+from syncpoint.participants.kafka.outbox import fetch_rows
+from syncpoint.participants.kafka.outbox_table import TABLE, OutboxRow
 from syncpoint.participants.kafka.participant import Kafka
 
 logger = logging.getLogger("syncpoint.relay")
 
-ROWS_MAX = 500
-BYTES_MAX = 4 * 1024 * 1024
-PAUSE_FIRST = 0.02
-PAUSE_MOST = 0.5
-HOLD_FIRST = 1.0
-HOLD_MOST = 60.0
+MAX_ROWS = 500
+MAX_BYTES = 4 * 1024 * 1024
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 0.5
+INITIAL_ROW_BACKOFF = 1.0
+MAX_ROW_BACKOFF = 60.0
 
-_NOT_ABOUT_RECORDS = (
+_INFRASTRUCTURE_ERRORS = (
     ConfigurationError,
     HeuristicOutcome,
     KafkaUnavailable,
@@ -54,16 +54,16 @@ _NOT_ABOUT_RECORDS = (
 )
 
 
-class Held(msgspec.Struct):
+class BlockedTopic(msgspec.Struct):
     """A topic that is blocked from row `id` on, because that row cannot be published.
 
     The row is retried at `retry_at` (event loop time), with exponential backoff.
     """
 
     id: int
-    why: str
-    until: float
-    pause: float
+    reason: str
+    retry_at: float
+    backoff: float
     attempts: int
 
 
@@ -88,7 +88,7 @@ class Relay:
         coordinator: Coordinator,
         events: Kafka,
         *,
-        rows_max: int = ROWS_MAX,
+        rows_max: int = MAX_ROWS,
         progress: Callable[[int], None] | None = None,
     ) -> None:
         if events.outbox is None:
@@ -103,18 +103,18 @@ class Relay:
         if not isinstance(rows_max, int) or rows_max < 1:
             raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
         self._coordinator = coordinator
-        self._events = events
+        self._kafka = events
         self._outbox = events.outbox
-        self._rows_max = rows_max
+        self._max_rows = rows_max
         self._progress = progress
-        self._held: dict[str, Held] = {}
+        self._blocked: dict[str, BlockedTopic] = {}
         self._due: set[str] = set()
         """The blocked topics that the current round retries."""
 
     @property
     def held(self) -> Mapping[int, str]:
         """The reason, by row id, for each row whose last attempt failed."""
-        return {blocked.id: blocked.why for blocked in self._held.values()}
+        return {blocked.id: blocked.reason for blocked in self._blocked.values()}
 
     async def run(self) -> NoReturn:
         """Publish until cancelled. A round whose commit has started still finishes.
@@ -126,15 +126,15 @@ class Relay:
             TransactionError: The coordinator is closed.
         """
         self._coordinator.engine()
-        delay, failures = PAUSE_FIRST, 0
+        delay, failures = MIN_POLL_INTERVAL, 0
         while True:
             try:
                 published = await self.once()
                 failures = 0
             except Exception as error:
                 published, failures = 0, failures + 1
-                self._complain(error, failures)
-            delay = PAUSE_FIRST if published else min(2 * delay, PAUSE_MOST)
+                self._log_failure(error, failures)
+            delay = MIN_POLL_INTERVAL if published else min(2 * delay, MAX_POLL_INTERVAL)
             await asyncio.sleep(delay * min(1 + failures, 10))
 
     async def once(self) -> int:
@@ -150,85 +150,93 @@ class Relay:
             TransactionError: A round failed. Database errors also propagate. Earlier rounds stay
                 published.
         """
-        published, rows_max = 0, self._rows_max
+        published, rows_max = 0, self._max_rows
         while True:
-            rows: list[Row] = []
+            rows: list[OutboxRow] = []
             try:
-                await self._round(rows, rows_max)
-            except _Refused as rejected:
-                self._hold(rejected.row, rejected.why)
+                await self._publish_batch(rows, rows_max)
+            except _RowRejected as rejected:
+                self._block_topic(rejected.row, rejected.reason)
             except TransactionError as error:
-                if not rows or not _is_about_records(error):
+                if not rows or not _is_record_error(error):
                     raise
                 # One of the rows caused the failure: bisect to find it.
                 if len(rows) == 1:
-                    self._hold(rows[0], one_line(error))
-                    rows_max = self._rows_max
+                    self._block_topic(rows[0], one_line(error))
+                    rows_max = self._max_rows
                 else:
                     rows_max = len(rows) // 2
             else:
-                self._release(rows)
+                self._unblock_topics(rows)
                 if not rows:
                     return published
                 published += len(rows)
-                rows_max = min(2 * rows_max, self._rows_max)
+                rows_max = min(2 * rows_max, self._max_rows)
                 if self._progress is not None:
                     self._progress(len(rows))
 
-    async def _round(self, rows: list[Row], rows_max: int) -> None:
+    async def _publish_batch(self, rows: list[OutboxRow], rows_max: int) -> None:
         """Publish the first unblocked rows in one transaction, appending them to `rows`."""
         self._due = set()
         async with self._coordinator.transaction(propagation="requires_new"):
-            rows += await self._take(rows_max)
+            rows += await self._take_rows(rows_max)
             for row in rows:
                 try:
                     await self._send(row)
                 except TransactionAborted:
                     raise  # any row so far may be the cause
                 except TransactionError as error:
-                    if not _is_about_records(error):
+                    if not _is_record_error(error):
                         raise
-                    raise _Refused(row, one_line(error)) from error
+                    raise _RowRejected(row, one_line(error)) from error
         if rows:
-            fields = {"participant": self._events.name, "count": len(rows), "last": rows[-1].id}
+            fields = {"participant": self._kafka.name, "count": len(rows), "last": rows[-1].id}
             message = "%s: %d rows published, the last is %d"
             log_event(logger, logging.DEBUG, "relayed", message, *fields.values(), **fields)
 
-    async def _send(self, row: Row) -> None:
-        await self._events._publish(row.topic, row.partition, row.record)
+    async def _send(self, row: OutboxRow) -> None:
+        await self._kafka._publish(row.topic, row.partition, row.record)
 
-    async def _take(self, rows_max: int) -> list[Row]:
+    async def _take_rows(self, rows_max: int) -> list[OutboxRow]:
         """Delete the first rows and return them in order, or none if another relay has the lock."""
-        name = self._events.name
+        name = self._kafka.name
         connection = await self._outbox.database.connection()
-        with self._outbox.explained():
-            ((has_lock,),) = await fetch(connection, outbox_table.LOCK, {"participant": name})
+        with self._outbox.translate_errors():
+            ((has_lock,),) = await fetch_rows(connection, outbox_table.LOCK, {"participant": name})
             if not has_lock:
                 return []
             now = asyncio.get_running_loop().time()
             self._due = {
-                topic for topic, blocked_topic in self._held.items() if blocked_topic.until <= now
+                topic
+                for topic, blocked_topic in self._blocked.items()
+                if blocked_topic.retry_at <= now
             }
             blocked = {
-                t: blocked_topic.id for t, blocked_topic in self._held.items() if t not in self._due
+                t: blocked_topic.id
+                for t, blocked_topic in self._blocked.items()
+                if t not in self._due
             }
             parameters = {
                 "participant": name,
                 "topics": list(blocked),
                 "ids": list(blocked.values()),
                 "rows": rows_max,
-                "bytes": BYTES_MAX,
+                "bytes": MAX_BYTES,
             }
-            deleted = await fetch(connection, outbox_table.TAKE, parameters)
-        return sorted(map(outbox_table.read_row, deleted), key=lambda row: row.id)
+            deleted = await fetch_rows(connection, outbox_table.TAKE, parameters)
+        return sorted(map(outbox_table.parse_row, deleted), key=lambda row: row.id)
 
-    def _hold(self, row: Row, reason: str) -> None:
-        previous = self._held.get(row.topic)
+    def _block_topic(self, row: OutboxRow, reason: str) -> None:
+        previous = self._blocked.get(row.topic)
         is_same_row = previous is not None and previous.id == row.id
-        delay = min(2 * previous.pause, HOLD_MOST) if is_same_row and previous else HOLD_FIRST
+        delay = (
+            min(2 * previous.backoff, MAX_ROW_BACKOFF)
+            if is_same_row and previous
+            else INITIAL_ROW_BACKOFF
+        )
         attempts = previous.attempts + 1 if is_same_row and previous else 1
         retry_at = asyncio.get_running_loop().time() + delay
-        self._held[row.topic] = Held(row.id, reason, retry_at, delay, attempts)
+        self._blocked[row.topic] = BlockedTopic(row.id, reason, retry_at, delay, attempts)
         message = (
             f"row %d of {TABLE} cannot be published, and blocks the later rows for topic %s: %s. "
             "Fix the cause, or delete the row; retrying in %.0f s"
@@ -236,32 +244,34 @@ class Relay:
         fields = {"row": row.id, "topic": row.topic, "reason": reason, "seconds": delay}
         log_event(logger, retry_level(attempts), "row-held", message, *fields.values(), **fields)
 
-    def _release(self, published: list[Row]) -> None:
+    def _unblock_topics(self, published: list[OutboxRow]) -> None:
         """Unblock the retried topics whose blocking row has been published or deleted."""
         last = {row.topic: row.id for row in published}
         for topic in self._due:
-            if not published or last.get(topic, 0) >= self._held[topic].id:
-                del self._held[topic]
+            if not published or last.get(topic, 0) >= self._blocked[topic].id:
+                del self._blocked[topic]
 
-    def _complain(self, error: Exception, failures: int) -> None:
-        reason = one_line(error) if isinstance(error, TransactionError) else kind_of(error)
+    def _log_failure(self, error: Exception, failures: int) -> None:
+        reason = (
+            one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
+        )
         message = "%s: nothing could be published, retrying: %s"
-        fields = {"participant": self._events.name, "reason": reason}
+        fields = {"participant": self._kafka.name, "reason": reason}
         level = retry_level(failures)
         log_event(logger, level, "not-relayed", message, *fields.values(), **fields)
 
 
-class _Refused(Exception):
+class _RowRejected(Exception):
     """An outbox row could not be sent."""
 
-    def __init__(self, row: Row, reason: str) -> None:
+    def __init__(self, row: OutboxRow, reason: str) -> None:
         super().__init__(reason)
         self.row = row
-        self.why = reason
+        self.reason = reason
 
 
-def _is_about_records(error: TransactionError) -> bool:
+def _is_record_error(error: TransactionError) -> bool:
     """Return whether a record may have caused the error, so that a retry would fail again."""
     if isinstance(error, TransactionAborted):
         return not error.retryable
-    return not isinstance(error, _NOT_ABOUT_RECORDS)
+    return not isinstance(error, _INFRASTRUCTURE_ERRORS)

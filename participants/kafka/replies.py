@@ -12,7 +12,11 @@ from enum import StrEnum
 
 import msgspec
 
-from syncpoint.participants.kafka.messages import COORDINATOR_MOVES, Code, code_name
+from syncpoint.participants.kafka.messages import (
+    COORDINATOR_ERRORS,
+    KafkaErrorCode,
+    format_error_code,
+)
 
 FENCE_TIMEOUT_MS = 1009
 """Transaction timeout used when fencing an id. No transaction runs with it.
@@ -20,16 +24,16 @@ FENCE_TIMEOUT_MS = 1009
 The unusual value distinguishes our fence from a foreign producer.
 """
 
-_OURS_MS = 9
+_TIMEOUT_MARKER_MS = 9
 """Millisecond part of each finite timeout that we set, which marks a transaction as ours."""
 
 
-def timeout_of_ours(requested_ms: int, max_ms: int) -> int:
+def marked_timeout(requested_ms: int, max_ms: int) -> int:
     """Return the longest timeout within both limits that ends in `_TIMEOUT_MARKER_MS`."""
-    return (min(requested_ms, max_ms) - _OURS_MS) // 1000 * 1000 + _OURS_MS
+    return (min(requested_ms, max_ms) - _TIMEOUT_MARKER_MS) // 1000 * 1000 + _TIMEOUT_MARKER_MS
 
 
-class Producer(msgspec.Struct, frozen=True):
+class ProducerIdAndEpoch(msgspec.Struct, frozen=True):
     """The producer that currently owns a transactional id. Fencing bumps the epoch."""
 
     producer_id: int
@@ -39,11 +43,11 @@ class Producer(msgspec.Struct, frozen=True):
         return f"producer id {self.producer_id}, epoch {self.epoch}"
 
 
-class Described(msgspec.Struct, frozen=True):
+class TransactionDescription(msgspec.Struct, frozen=True):
     """DescribeTransactions result for one id. `started_ms` is Unix time, or -1."""
 
     state: str
-    producer: Producer
+    producer: ProducerIdAndEpoch
     timeout_ms: int
     started_ms: int
     partitions: tuple[tuple[str, int], ...]
@@ -52,16 +56,16 @@ class Described(msgspec.Struct, frozen=True):
         return f"state {self.state}, {self.producer}, timeout {self.timeout_ms} ms"
 
 
-class Meaning(StrEnum):
+class EndTxnResult(StrEnum):
     """Next action after an EndTxn response."""
 
     DONE = "done"
-    SOON = "retry soon"
-    REFUSED = "retry slowly: a person has to change something"
-    LOOK = "ask for the id's state"
+    RETRY = "retry soon"
+    UNAUTHORIZED = "retry slowly: a person has to change something"
+    DESCRIBE = "ask for the id's state"
 
 
-class Fate(StrEnum):
+class KafkaTransactionStatus(StrEnum):
     """Status of a branch's Kafka transaction, inferred from the state of its transactional id.
 
     FENCED means that we aborted it by fencing the id. SUPERSEDED means that a later branch uses the
@@ -72,48 +76,51 @@ class Fate(StrEnum):
     COMMITTED = "committed"
     ABORTED = "aborted"
     FENCED = "fenced"
-    PASSED = "passed"
+    SUPERSEDED = "passed"
     UNKNOWN = "unknown"
 
 
-_REFUSED = {
-    Code.TOPIC_AUTHORIZATION_FAILED: "DESCRIBE on the topic, and WRITE to send to it",
-    Code.GROUP_AUTHORIZATION_FAILED: "READ on the group",
-    Code.CLUSTER_AUTHORIZATION_FAILED: "IDEMPOTENT_WRITE on the cluster",
-    Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED: (
+_REQUIRED_ACLS = {
+    KafkaErrorCode.TOPIC_AUTHORIZATION_FAILED: "DESCRIBE on the topic, and WRITE to send to it",
+    KafkaErrorCode.GROUP_AUTHORIZATION_FAILED: "READ on the group",
+    KafkaErrorCode.CLUSTER_AUTHORIZATION_FAILED: "IDEMPOTENT_WRITE on the cluster",
+    KafkaErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED: (
         "WRITE and DESCRIBE on transactional ids with the prefix 'sp:' (kafka-acls.sh --add "
         "--operation Write --operation Describe --transactional-id sp: "
         "--resource-pattern-type prefixed --allow-principal User:...)"
     ),
 }
-_SOON = {
-    *COORDINATOR_MOVES, Code.REQUEST_TIMED_OUT, Code.NETWORK_EXCEPTION, Code.KAFKA_STORAGE_ERROR,
-    Code.NOT_ENOUGH_REPLICAS, Code.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
-    Code.THROTTLING_QUOTA_EXCEEDED,
+_RETRIABLE = {
+    *COORDINATOR_ERRORS, KafkaErrorCode.REQUEST_TIMED_OUT, KafkaErrorCode.NETWORK_EXCEPTION, KafkaErrorCode.KAFKA_STORAGE_ERROR,
+    KafkaErrorCode.NOT_ENOUGH_REPLICAS, KafkaErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+    KafkaErrorCode.THROTTLING_QUOTA_EXCEEDED,
 }  # fmt: skip
 
 
-def right_needed(code: int) -> str:
+def required_acl(code: int) -> str:
     """Describe the missing ACL for an authorization error code, or return "" for other codes."""
-    return next((acl for acl_code, acl in _REFUSED.items() if acl_code == code), "")
+    return next((acl for acl_code, acl in _REQUIRED_ACLS.items() if acl_code == code), "")
 
 
-def read_end(code: int) -> Meaning:
+def classify_end_txn(code: int) -> EndTxnResult:
     """Classify an EndTxn error code. DONE means durably finished as requested, even if repeated.
 
     CONCURRENT_TRANSACTIONS (51) is returned while markers are being written. That can be long after
     a durable commit, if a partition that needs a marker has no leader.
     """
-    if code == Code.NONE:
-        return Meaning.DONE
-    if code in _SOON:
-        return Meaning.SOON
-    return Meaning.REFUSED if code in _REFUSED else Meaning.LOOK
+    if code == KafkaErrorCode.NONE:
+        return EndTxnResult.DONE
+    if code in _RETRIABLE:
+        return EndTxnResult.RETRY
+    return EndTxnResult.UNAUTHORIZED if code in _REQUIRED_ACLS else EndTxnResult.DESCRIBE
 
 
-def read_state(
-    description: Described | None, saved: Producer | None, *, goes_on: bool = False
-) -> Fate:
+def transaction_status(
+    description: TransactionDescription | None,
+    saved: ProducerIdAndEpoch | None,
+    *,
+    is_pooled: bool = False,
+) -> KafkaTransactionStatus:
     """Infer the status of the transaction written by `saved` from the state of its id.
 
     `saved` comes from the vote. Without it, the state is assumed to describe the id's only
@@ -126,27 +133,37 @@ def read_state(
     epoch belongs to the previous transaction.
     """
     if description is None:
-        return Fate.UNKNOWN
+        return KafkaTransactionStatus.UNKNOWN
     if saved is not None and description.producer.producer_id != saved.producer_id:
-        return Fate.UNKNOWN
+        return KafkaTransactionStatus.UNKNOWN
     epoch_delta = 0 if saved is None else description.producer.epoch - saved.epoch
-    expected_deltas = (1,) if goes_on else (0, 1)
+    expected_deltas = (1,) if is_pooled else (0, 1)
     match description.state:
         case "PrepareEpochFence":
-            return Fate.OPEN  # on its way to PrepareAbort
+            return KafkaTransactionStatus.OPEN  # on its way to PrepareAbort
         case "Ongoing":
-            return Fate.OPEN if epoch_delta == 0 else Fate.UNKNOWN
+            return (
+                KafkaTransactionStatus.OPEN if epoch_delta == 0 else KafkaTransactionStatus.UNKNOWN
+            )
         case "PrepareCommit" | "CompleteCommit":
-            return Fate.COMMITTED if epoch_delta in expected_deltas else Fate.UNKNOWN
+            return (
+                KafkaTransactionStatus.COMMITTED
+                if epoch_delta in expected_deltas
+                else KafkaTransactionStatus.UNKNOWN
+            )
         case "PrepareAbort" | "CompleteAbort":
-            has_timed_out = epoch_delta == 2 and description.timeout_ms % 1000 == _OURS_MS
-            return Fate.ABORTED if epoch_delta in expected_deltas or has_timed_out else Fate.UNKNOWN
+            has_timed_out = epoch_delta == 2 and description.timeout_ms % 1000 == _TIMEOUT_MARKER_MS
+            return (
+                KafkaTransactionStatus.ABORTED
+                if epoch_delta in expected_deltas or has_timed_out
+                else KafkaTransactionStatus.UNKNOWN
+            )
         case "Empty" if description.timeout_ms == FENCE_TIMEOUT_MS:
-            return Fate.FENCED
-    return Fate.UNKNOWN
+            return KafkaTransactionStatus.FENCED
+    return KafkaTransactionStatus.UNKNOWN
 
 
-def may_still_write(description: Described, saved: Producer | None) -> bool:
+def may_still_write(description: TransactionDescription, saved: ProducerIdAndEpoch | None) -> bool:
     """Return whether the branch's producer could start another transaction under the id.
 
     EndTxn v0 leaves the epoch unchanged, so an abort alone does not stop a paused producer. A
@@ -155,10 +172,10 @@ def may_still_write(description: Described, saved: Producer | None) -> bool:
     return saved is None or description.producer.epoch <= saved.epoch
 
 
-def evidence(
+def format_evidence(
     transactional_id: str,
-    saved: Producer | None,
-    description: Described | None,
+    saved: ProducerIdAndEpoch | None,
+    description: TransactionDescription | None,
     code: int | None,
     conclusion: str,
 ) -> str:
@@ -167,5 +184,10 @@ def evidence(
     observed = (
         "the coordinator does not know the id" if description is None else f"found {description}"
     )
-    end_txn_result = "" if code is None else f", EndTxn answered {code_name(code)}"
+    end_txn_result = "" if code is None else f", EndTxn answered {format_error_code(code)}"
     return f"transactional id {transactional_id}: {voted}, {observed}{end_txn_result}: {conclusion}"
+
+
+# Aliases for the names of earlier releases.
+Producer = ProducerIdAndEpoch
+Described = TransactionDescription

@@ -12,31 +12,31 @@ from collections.abc import Callable
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import Branch, Vote, VoteKind, Xid
-from syncpoint.coordinator.participant import Send
+from syncpoint.coordinator.participant import SendRequest
 from syncpoint.coordinator.runtime.logs import log_branch
-from syncpoint.participants.kafka.finishing import BranchToken
-from syncpoint.participants.kafka.publisher import Publisher
+from syncpoint.participants.kafka.finishing import KafkaBranchToken
+from syncpoint.participants.kafka.publisher import BranchProducer
 
 logger = logging.getLogger("syncpoint.kafka")
 
-NOTHING_WRITTEN = BranchToken(-1, -1).encode()
+READ_ONLY_TOKEN = KafkaBranchToken(-1, -1).encode()
 """Token of a branch that sent nothing, and so has no Kafka transaction to finish."""
 
 
-class Work:
+class KafkaBranch:
     """An open branch, bound to one event loop. `lock` serializes prepare, commit and rollback."""
 
-    def __init__(self, name: str, xid: Xid, producer: Publisher) -> None:
+    def __init__(self, name: str, xid: Xid, producer: BranchProducer) -> None:
         self.xid = xid
         self.lock = asyncio.Lock()
-        self.publisher = producer
+        self.producer = producer
         self.is_read_only = False
         self._name = name
-        self._refusing: asyncio.Task[None] | None = None
+        self._vote_no_task: asyncio.Task[None] | None = None
 
     def branch(self, participant: str) -> Branch:
         """Return the `Branch`, with a token if a transaction may be open under a pooled id."""
-        token = self.publisher.token_so_far
+        token = self.producer.partial_token
         if token is None or not token.transactional_id:
             return Branch(self.xid, participant)
         return Branch(self.xid, participant, token.encode())
@@ -44,7 +44,7 @@ class Work:
     async def prepare(self) -> Vote:
         """Vote PREPARED once every record is durable, or READ_ONLY if none was sent."""
         try:
-            await self.publisher.seal()
+            await self.producer.seal()
             return self._vote()
         except TransactionAborted as error:
             log_branch(
@@ -56,11 +56,11 @@ class Work:
                 "%s cannot commit: %s",
                 reason=str(error),
             )
-            await self.publisher.give_up()
+            await self.producer.abandon()
             reason = f"{self._name}: {error}"
             return Vote(VoteKind.ABORTED, reason=reason, retryable=error.retryable)
 
-    def prepare_at_once(self) -> Send | None:
+    def prepare_nowait(self) -> SendRequest | None:
         """Return a fast-path prepare, which votes yes without a task, or None if locked."""
         return None if self.lock.locked() else self._send_prepare
 
@@ -69,13 +69,13 @@ class Work:
             try:
                 vote = self._vote()
             except TransactionAborted:
-                self._refusing = asyncio.ensure_future(self._refuse(on_vote))
+                self._vote_no_task = asyncio.ensure_future(self._vote_no(on_vote))
             else:
                 on_vote(vote)
 
-        self.publisher.when_sealed(sealed)
+        self.producer.when_sealed(sealed)
 
-    async def _refuse(self, on_vote: Callable[[Vote | Exception], None]) -> None:
+    async def _vote_no(self, on_vote: Callable[[Vote | Exception], None]) -> None:
         try:
             async with self.lock:
                 vote = await self.prepare()
@@ -86,8 +86,8 @@ class Work:
 
     def _vote(self) -> Vote:
         """Build the vote after flushing. Raises `TransactionAborted` if any write failed."""
-        token = self.publisher.token()
+        token = self.producer.token()
         if token is None:
             self.is_read_only = True
-            return Vote(VoteKind.READ_ONLY, NOTHING_WRITTEN)
+            return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
         return Vote(VoteKind.PREPARED, token=token.encode())

@@ -9,11 +9,21 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 
-from syncpoint.participants.lra.barrier import HasHappened
-from syncpoint.participants.lra.callbacks import Answer, Call, Callbacks, refuse_unverified
-from syncpoint.participants.lra.context import Action, ActionRefused, Working, within
+from syncpoint.participants.lra.barrier import AlreadyApplied
+from syncpoint.participants.lra.callbacks import (
+    CallbackInvocation,
+    CallbackResponse,
+    CallbackRouter,
+    reject_unverified,
+)
+from syncpoint.participants.lra.context import Action, ActionContext, ActionRefused, use_context
 from syncpoint.participants.lra.participant import Participant, run_in_background
-from syncpoint.participants.lra.visit import BODY_BYTES_MAX, Visit, fingerprint_request, visit
+from syncpoint.participants.lra.visit import (
+    MAX_BODY_BYTES,
+    RequestState,
+    current_request,
+    fingerprint_request,
+)
 from syncpoint.participants.lra.wire import CONTEXT, PARENT
 
 Message = MutableMapping[str, Any]
@@ -37,7 +47,7 @@ class LRAMiddleware:
 
     def __init__(self, app: Application, *, participants: Iterable[Participant] = ()) -> None:
         self._app = app
-        self._callbacks = Callbacks(participants)
+        self._callbacks = CallbackRouter(participants)
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -52,99 +62,99 @@ class LRAMiddleware:
         route = self._callbacks.find(below_root) or self._callbacks.find(path)
         if route is not None and scope["method"] == "PUT":
             body, _ = await _read_ahead(receive)
-            await _send(send, *await self._call_back(*route, headers, body))
+            await _send_text(send, *await self._handle_callback(*route, headers, body))
             return
         action_context, fingerprint = None, ""
         if id := headers.get(CONTEXT.lower(), ""):
-            action_context = Working(Action(id, headers.get(PARENT.lower(), "")))
+            action_context = ActionContext(Action(id, headers.get(PARENT.lower(), "")))
             body, receive = await _read_ahead(receive)
             target = f"{path}?{scope.get('query_string', b'').decode('latin-1')}"
             fingerprint = fingerprint_request(scope["method"], target, headers, body)
-        request = Visit(scope, fingerprint)
-        interceptor = _Responder(request, send)
-        token = visit.set(request)
+        request = RequestState(scope, fingerprint)
+        interceptor = _ResponseInterceptor(request, send)
+        token = current_request.set(request)
         try:
-            with within(action_context):
+            with use_context(action_context):
                 await self._app(scope, receive, interceptor)
         except Exception:
-            was_rejected = request.refused is not None
+            was_rejected = request.rejection is not None
             await interceptor.end_actions(500)
             if not was_rejected:
                 raise
-            await interceptor.refuse()
+            await interceptor.send_rejection()
         finally:
-            visit.reset(token)
+            current_request.reset(token)
             for client, steps in request.record_status(500):  # there was no response
                 run_in_background(client, steps)
 
-    async def _call_back(
+    async def _handle_callback(
         self, participant: Participant, task: str, headers: dict[str, str], body: bytes
-    ) -> Answer:
+    ) -> CallbackResponse:
         steps = self._callbacks.verify(participant, task, headers, body.decode("latin-1"))
         try:
-            call = await participant._client.run(steps, pauses=())  # the coordinator retries
+            call = await participant._client.run(steps, delays=())  # the coordinator retries
         except ActionRefused as rejection:
-            return refuse_unverified(rejection)
-        return await _run(call) if isinstance(call, Call) else call
+            return reject_unverified(rejection)
+        return await _run_callback(call) if isinstance(call, CallbackInvocation) else call
 
 
-class _Responder:
+class _ResponseInterceptor:
     """ASGI `send` that first ends the endpoint's action, and sends a rejection if there is one."""
 
-    def __init__(self, request: Visit, send: Send) -> None:
-        self._visiting = request
+    def __init__(self, request: RequestState, send: Send) -> None:
+        self._request = request
         self._send = send
         self._has_started = False
-        self._has_refused = False
+        self._has_rejected = False
 
     async def __call__(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             await self.end_actions(message["status"])
-            await self.refuse()
+            await self.send_rejection()
             self._has_started = True
-        if not self._has_refused:
+        if not self._has_rejected:
             await self._send(message)
 
     async def end_actions(self, status: int) -> None:
         """Close or cancel the actions that wait for the response status."""
-        for client, steps in self._visiting.record_status(status):
+        for client, steps in self._request.record_status(status):
             try:
                 await client.run(steps)
             except ActionRefused as rejection:
-                self._visiting.refused = rejection
+                self._request.rejection = rejection
 
-    async def refuse(self) -> None:
+    async def send_rejection(self) -> None:
         """Send the rejection, if there is one and no response has started."""
-        rejection = self._visiting.refused
+        rejection = self._request.rejection
         if rejection is not None and not self._has_started:
-            self._has_started = self._has_refused = True
-            await _send(self._send, rejection.status, str(rejection))
+            self._has_started = self._has_rejected = True
+            await _send_text(self._send, rejection.status, str(rejection))
 
 
-async def _run(call: Call) -> Answer:
+async def _run_callback(call: CallbackInvocation) -> CallbackResponse:
     """Run a callback, in a thread if it is synchronous, and return the response."""
     error: BaseException | None = None
-    with call, within(call.working):
+    with call, use_context(call.context):
         try:
             if inspect.iscoroutinefunction(call.function):
-                await call.function(call.working.action)
+                await call.function(call.context.action)
             else:
                 context = contextvars.copy_context()
-                await asyncio.to_thread(context.run, _call, call)
-        except (Exception, HasHappened) as raised:
+                await asyncio.to_thread(context.run, _invoke, call)
+        except (Exception, AlreadyApplied) as raised:
             error = raised
-    return call.answer(error)
+    return call.build_response(error)
 
 
-def _call(call: Call) -> None:
-    call.function(call.working.action)
+def _invoke(call: CallbackInvocation) -> None:
+    call.function(call.context.action)
 
 
 async def _read_ahead(receive: Receive) -> tuple[bytes, Receive]:
     """Read the body until it exceeds `MAX_BODY_BYTES`; return it and a `receive` to replay it."""
     messages: deque[Message] = deque()
     body = bytearray()
-    while len(body) <= BODY_BYTES_MAX:
+    while len(body) <= MAX_BODY_BYTES:
         messages.append(message := await receive())
         body += message.get("body", b"")
         if not message.get("more_body", False):
@@ -156,7 +166,7 @@ async def _read_ahead(receive: Receive) -> tuple[bytes, Receive]:
     return bytes(body), replay
 
 
-async def _send(send: Send, status: int, text: str) -> None:
+async def _send_text(send: Send, status: int, text: str) -> None:
     body = text.encode()
     headers = [
         (b"content-type", b"text/plain; charset=utf-8"),

@@ -18,8 +18,8 @@ from types import TracebackType
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.lra.context import ActionRefused, UnknownRepeat, working
-from syncpoint.participants.lra.visit import Visit, visit
+from syncpoint.participants.lra.context import ActionRefused, PossibleDuplicate, current_context
+from syncpoint.participants.lra.visit import RequestState, current_request
 
 TABLE = """\
 CREATE TABLE IF NOT EXISTS syncpoint_lra (
@@ -53,14 +53,14 @@ DELETE FROM syncpoint_lra WHERE ctid = ANY (ARRAY(
 _STATES = {"complete": "completed", "compensate": "compensated"}
 
 
-class HasHappened(BaseException):
+class AlreadyApplied(BaseException):
     """Exits a callback whose work an earlier call has already committed.
 
     It derives from `BaseException`, so that the callback's `except Exception` does not catch it.
     """
 
 
-class _Discard(Exception):
+class _ForceRollback(Exception):
     """Passed to psycopg to roll back a block that raised nothing."""
 
 
@@ -69,11 +69,11 @@ _Statements = Generator[_Statement, str | None, bool]
 """Yields statements, receives the state that each returns, and returns True to keep the block."""
 
 
-class Barrier:
+class LRABarrier:
     """Context manager returned by `barrier`."""
 
     def __init__(self, connection: Any, key: str | None = None) -> None:
-        context = working()
+        context = current_context()
         if context is None or context.participant is None:
             raise ConfigurationError(
                 "barrier() belongs to a long running action: call it in an endpoint with "
@@ -92,7 +92,7 @@ class Barrier:
         self._key = key
         self._task = context.task
         self._row = (context.participant.name, context.action.id.partition("?")[0])
-        self._visit = visit.get()
+        self._request = current_request.get()
         self._number: int | None = None
         self._keeps_block = True
         self._stack: Any = None
@@ -110,13 +110,13 @@ class Barrier:
                     if not self._keeps_block:
                         stack.enter_context(suppress(Exception))
                         await stack.enter_async_context(self._connection.transaction())
-                        stack.push(_discard)
+                        stack.push(_force_rollback)
                     self._stack = stack.pop_all()
                     return self._keeps_block
         except BaseException:
             self._release_number()
             raise
-        raise HasHappened
+        raise AlreadyApplied
 
     async def __aexit__(
         self,
@@ -146,13 +146,13 @@ class Barrier:
                     if not self._keeps_block:
                         stack.enter_context(suppress(Exception))
                         stack.enter_context(self._connection.transaction())
-                        stack.push(_discard)
+                        stack.push(_force_rollback)
                     self._stack = stack.pop_all()
                     return self._keeps_block
         except BaseException:
             self._release_number()
             raise
-        raise HasHappened
+        raise AlreadyApplied
 
     def __exit__(
         self,
@@ -198,7 +198,7 @@ class Barrier:
         if (yield _INSERT, (*self._row, "compensated")):
             return False
         if (yield _READ, self._row) in (_STATES[self._task], "compensated"):
-            raise HasHappened
+            raise AlreadyApplied
         yield _END, (_STATES[self._task], *self._row)
         return True
 
@@ -208,7 +208,7 @@ class Barrier:
         if (yield _INSERT, (*self._row, "open")):
             yield from self._mark("")
         elif (state := (yield _READ, self._row)) != "open":
-            raise self._refuse(
+            raise self._record_rejection(
                 ActionRefused(410, f"{action} was {state} before this could be done")
             )
         elif marker and (yield _LACKS_MARKERS, self._row):
@@ -216,14 +216,14 @@ class Barrier:
                 f"{name} did work for {action} under Syncpoint 0.2.0, which did not record the "
                 "request, so this one may be a repeat: cancel the action and start another"
             )
-            raise self._refuse(UnknownRepeat(409, reason))
+            raise self._record_rejection(PossibleDuplicate(409, reason))
         is_new = not marker or (yield from self._mark(marker))
-        if self._visit is not None and self._number is not None:
-            yield from self._check_numbering(self._visit, self._number, is_new=is_new)
+        if self._request is not None and self._number is not None:
+            yield from self._check_numbering(self._request, self._number, is_new=is_new)
         return is_new
 
     def _check_numbering(
-        self, request: Visit, number: int, *, is_new: bool
+        self, request: RequestState, number: int, *, is_new: bool
     ) -> Generator[_Statement, str | None, None]:
         """Reject a block without a marker if another copy of the request numbered it differently.
 
@@ -243,7 +243,7 @@ class Barrier:
                 f"{name} may already have done this work for {action}, in an identical request "
                 "that went on after a rollback: cancel the action, and give each barrier a `key`"
             )
-            raise self._refuse(UnknownRepeat(409, reason))
+            raise self._record_rejection(PossibleDuplicate(409, reason))
 
     def _mark(self, marker: str) -> _Statements:
         """Insert a marker, and return whether it is new."""
@@ -257,25 +257,25 @@ class Barrier:
         """Return the name that this block also has in a repeat, or "" if there is none."""
         if self._key is not None:
             return f"key:{hashlib.sha256(ascii(self._key).encode()).hexdigest()}"
-        if self._visit is None or not self._visit.fingerprint:
+        if self._request is None or not self._request.fingerprint:
             return ""
-        self._number = self._visit.claim_block()
-        return f"{self._visit.fingerprint}:{self._number}"
+        self._number = self._request.claim_block()
+        return f"{self._request.fingerprint}:{self._number}"
 
     def _release_number(self) -> None:
-        if self._visit is not None and self._number is not None:
-            self._visit.release_block(self._number)
+        if self._request is not None and self._number is not None:
+            self._request.release_block(self._number)
             self._number = None
 
-    def _refuse(self, error: ActionRefused) -> ActionRefused:
-        if self._visit is not None:
-            self._visit.refused = error
+    def _record_rejection(self, error: ActionRefused) -> ActionRefused:
+        if self._request is not None:
+            self._request.rejection = error
         return error
 
 
-def _discard(kind: type[BaseException] | None, *details: object) -> None:
+def _force_rollback(kind: type[BaseException] | None, *details: object) -> None:
     if kind is None:
-        raise _Discard
+        raise _ForceRollback
 
 
 def _is_query(statement: _Statement) -> bool:
@@ -289,7 +289,7 @@ def _read_state(row: Any) -> str | None:
     return str(row["state"] if isinstance(row, Mapping) else row[0])
 
 
-def barrier(connection: Any, *, key: str | None = None) -> Barrier:
+def barrier(connection: Any, *, key: str | None = None) -> LRABarrier:
     """Run a block of work, or of a callback, as one local transaction that commits only once.
 
     Use `async with`, or `with` in synchronous code, around both the work and its callbacks. A
@@ -309,4 +309,4 @@ def barrier(connection: Any, *, key: str | None = None) -> Barrier:
             determined whether the work is a repeat.
         ConfigurationError: The call is outside an action, or an argument is invalid.
     """
-    return Barrier(connection, key)
+    return LRABarrier(connection, key)

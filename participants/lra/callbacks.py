@@ -8,31 +8,35 @@ from typing import Any
 from urllib.parse import parse_qs
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at
-from syncpoint.participants.lra.barrier import HasHappened
-from syncpoint.participants.lra.client import STATUSES, Client, Steps, is_daemon_id
-from syncpoint.participants.lra.context import Action, ActionRefused, Working
-from syncpoint.participants.lra.participant import CALLBACKS, Participant
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+)
+from syncpoint.participants.lra.barrier import AlreadyApplied
+from syncpoint.participants.lra.client import STATUSES, LRAClient, RequestSteps, is_daemon_id
+from syncpoint.participants.lra.context import Action, ActionContext, ActionRefused
+from syncpoint.participants.lra.participant import CALLBACK_PATH, Participant
 from syncpoint.participants.lra.wire import CONTEXT, ENDED, PARENT
 
 logger = logging.getLogger("syncpoint.lra")
 
-Answer = tuple[int, str]
-_DONE = {"complete": "Completed", "compensate": "Compensated", "after": ""}
+CallbackResponse = tuple[int, str]
+_SUCCESS_BODIES = {"complete": "Completed", "compensate": "Compensated", "after": ""}
 _STATUSES = {"complete": STATUSES["close"], "compensate": STATUSES["cancel"]}
 _OUTCOMES = {str(pending): final for pending, *final in STATUSES.values()}
-_FINAL = (*STATUSES["close"][1:], *STATUSES["cancel"][1:])
-_FAILED = {"complete": "FailedToComplete", "compensate": "FailedToCompensate"}
+_FINAL_STATUSES = (*STATUSES["close"][1:], *STATUSES["cancel"][1:])
+_FAILURE_BODIES = {"complete": "FailedToComplete", "compensate": "FailedToCompensate"}
 
 
-class NeverPossible(Exception):
+class PermanentFailure(Exception):
     """Raise this in a `complete` or `compensate` callback that can never succeed.
 
     The coordinator stops retrying, and an operator must repair the data.
     """
 
 
-class Callbacks:
+class CallbackRouter:
     """Maps callback paths to participants, and tracks the callbacks that are running."""
 
     def __init__(self, participants: Iterable[Participant]) -> None:
@@ -52,7 +56,7 @@ class Callbacks:
 
         A proxy or a mount may have removed leading segments of the participant's URL.
         """
-        prefix, separator, rest = path.rpartition(f"{CALLBACKS}/")
+        prefix, separator, rest = path.rpartition(f"{CALLBACK_PATH}/")
         name, _, task = rest.partition("/")
         participant = self._participants.get(name) if separator else None
         if participant is None or not participant._path_prefix.endswith(prefix):
@@ -61,7 +65,7 @@ class Callbacks:
 
     def verify(
         self, participant: Participant, task: str, headers: Mapping[str, str], body: str
-    ) -> Steps[Call | Answer]:
+    ) -> RequestSteps[CallbackInvocation | CallbackResponse]:
         """Ask the coordinator whether a callback is due; return the call, or else the response.
 
         Anyone can send a callback, so its claims must agree with the coordinator's status.
@@ -85,11 +89,11 @@ class Callbacks:
             # Narayana can stay `Closing` or `Cancelling` until `after` is accepted.
             if not is_exact and body.strip() in _OUTCOMES.get(status, ()):
                 status = body.strip()
-            is_due = status in _FINAL and (yield from _is_settled(client, id, status))
+            is_due = status in _FINAL_STATUSES and (yield from _is_settled(client, id, status))
         else:
             pending, finished, _ = _STATUSES[task]
             if is_exact and status == finished:
-                return 200, _DONE[task]
+                return 200, _SUCCESS_BODIES[task]
             # Narayana reports a nested action as ended while it still retries the callback.
             is_due = status == pending or (not is_exact and status in _STATUSES[task])
         if not is_due:
@@ -102,7 +106,9 @@ class Callbacks:
         if key in self._running:
             return 202, ""  # already running; the coordinator will ask again
         action = Action(id, parent, status if task == "after" else "")
-        return Call(self._running, key, function, Working(action, participant, task))
+        return CallbackInvocation(
+            self._running, key, function, ActionContext(action, participant, task)
+        )
 
 
 def _read_parent(action: str) -> str:
@@ -116,7 +122,7 @@ def _choose_parent(action: str, claimed: str) -> str:
     return claimed if not parent or claimed.startswith(f"{parent}?ParentLRA=") else parent
 
 
-def _is_settled(client: Client, action: str, status: str) -> Steps[bool]:
+def _is_settled(client: LRAClient, action: str, status: str) -> RequestSteps[bool]:
     """Return whether a final status is permanent: an ancestor can still cancel a closed action."""
     if status not in STATUSES["close"]:
         return True
@@ -128,7 +134,7 @@ def _is_settled(client: Client, action: str, status: str) -> Steps[bool]:
     return True
 
 
-def refuse_unverified(error: ActionRefused) -> Answer:
+def reject_unverified(error: ActionRefused) -> CallbackResponse:
     """Return the response to a callback that could not be verified.
 
     It is never 410, which would tell the coordinator that the callback is done.
@@ -137,7 +143,7 @@ def refuse_unverified(error: ActionRefused) -> Answer:
     return status, f"the callback could not be verified: {error}"
 
 
-class Call:
+class CallbackInvocation:
     """One invocation of a callback. While it is entered, duplicate requests get a 202 response."""
 
     def __init__(
@@ -145,27 +151,27 @@ class Call:
         running: set[tuple[str, str, str]],
         key: tuple[str, str, str],
         function: Callable[[Action], Any],
-        context: Working,
+        context: ActionContext,
     ) -> None:
         self.function = function
-        self.working = context
+        self.context = context
         self._running = running
         self._key = key
 
-    def __enter__(self) -> Call:
+    def __enter__(self) -> CallbackInvocation:
         self._running.add(self._key)
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         self._running.discard(self._key)
 
-    def answer(self, error: BaseException | None) -> Answer:
+    def build_response(self, error: BaseException | None) -> CallbackResponse:
         """Return the response for the coordinator, given the callback's exception or None."""
-        task = self.working.task
-        if error is None or isinstance(error, HasHappened):
-            return 200, _DONE[task]
-        if isinstance(error, NeverPossible) and task in _FAILED:
-            return 409, _FAILED[task]
+        task = self.context.task
+        if error is None or isinstance(error, AlreadyApplied):
+            return 200, _SUCCESS_BODIES[task]
+        if isinstance(error, PermanentFailure) and task in _FAILURE_BODIES:
+            return 409, _FAILURE_BODIES[task]
         name, _, id = self._key
         message = "%s could not %s for %s: %s at %s"
         fields = {"participant": name, "task": task, "action": id}
@@ -175,8 +181,12 @@ class Call:
             "callback-failed",
             message,
             *fields.values(),
-            kind_of(error),
-            raised_at(error),
+            describe_error_type(error),
+            format_traceback_locations(error),
             **fields,
         )
         return 500, "the callback failed; retry it"
+
+
+# Aliases for the names of earlier releases.
+NeverPossible = PermanentFailure

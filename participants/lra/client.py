@@ -20,7 +20,7 @@ from syncpoint.participants.lra.context import Action, ActionRefused
 from syncpoint.participants.lra.pool import get_pool, get_tls_context
 from syncpoint.participants.lra.wire import RECOVERY, ActionStatus, Links
 
-PAUSES = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
+RETRY_DELAYS = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
 """Seconds between attempts, during which another daemon may take over from a dead one."""
 
 STATUSES = {
@@ -29,22 +29,22 @@ STATUSES = {
 }
 """The statuses that follow each request to end an action."""
 
-_NOT_NOW = (502, 503, 504)
+_RETRYABLE_STATUSES = (502, 503, 504)
 _ID = re.compile(r"(?P<base>https?://\S+)/(?!(?:recovery|start)$)(?P<uid>\w[\w.~-]*)", re.ASCII)
 _DAEMON_UID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _DAEMON_RECOVERY_URL = re.compile(rf"(?P<base>.+)/recovery/(?P<uid>{_DAEMON_UID.pattern})/\d+")
 _T = TypeVar("_T")
-Steps = Generator[httpx.Request, httpx.Response, _T]
+RequestSteps = Generator[httpx.Request, httpx.Response, _T]
 
 
-class Description(msgspec.Struct):
+class ActionDescription(msgspec.Struct):
     """The part of the response to `GET /ID` that the client reads."""
 
     id: str = msgspec.field(name="lraId")
     is_top_level: bool = msgspec.field(name="topLevel", default=False)
 
 
-class Client:
+class LRAClient:
     """Client for the configured coordinators. It sends no request to any other URL.
 
     The steps raise `ActionRefused` if the coordinator rejects a request or does not respond.
@@ -59,49 +59,49 @@ class Client:
         uses_tls = any(base.startswith("https://") for base in self._tokens)
         self._tls = get_tls_context(ca, uses_tls=uses_tls)
 
-    def begin(self, name: str, seconds: float, parent: Action | None) -> Steps[Action]:
+    def begin(self, name: str, seconds: float, parent: Action | None) -> RequestSteps[Action]:
         """Start an action, nested in `parent` if one is given."""
         query = {"ClientID": name, "TimeLimit": str(int(seconds * 1000))}
         if parent is not None:
             query["ParentLRA"] = parent.id
         response = yield self._request("POST", self.url, "start", params=query)
         if response.status_code != 201:
-            raise _refusal(response, f"could not start an action at {self.url}")
+            raise _response_error(response, f"could not start an action at {self.url}")
         return Action(response.headers["location"], parent.id if parent else "")
 
-    def check_origin(self, action: str) -> Steps[None]:
+    def check_origin(self, action: str) -> RequestSteps[None]:
         """Reject an id that no configured coordinator issued.
 
         An id starts with the address that its initiator used, which may be another name of this
         service's coordinator. The coordinator must then confirm the id.
         """
-        if _split(action)[0] in self._tokens:
+        if _split_id(action)[0] in self._tokens:
             return
-        if _place((yield from self.fetch_id(action))) != _place(action):
+        if _strip_query((yield from self.fetch_id(action))) != _strip_query(action):
             raise ActionRefused(
                 403,
                 f"{action:.200} is not an action of this service's coordinator: to accept it, add "
                 "its coordinator to `other_coordinators` of the participant",
             )
 
-    def fetch_id(self, action: str) -> Steps[str]:
+    def fetch_id(self, action: str) -> RequestSteps[str]:
         """Return the id as the coordinator issued it, or "" if the coordinator does not know it."""
         description = yield from self.describe(action)
         return description.id if description else ""
 
-    def describe(self, action: str) -> Steps[Description | None]:
+    def describe(self, action: str) -> RequestSteps[ActionDescription | None]:
         """Return the coordinator's description of an action, or None if it has none."""
         response = yield self._request("GET", *self._locate(action), headers={"Accept": "*/*"})
         if response.status_code in (404, 405, 410, 501):  # `GET /ID` is optional
             return None
         if response.status_code != 200:
-            raise _refusal(response, f"{action} could not be looked up")
+            raise _response_error(response, f"{action} could not be looked up")
         try:
-            return msgspec.json.decode(response.content, type=Description)
+            return msgspec.json.decode(response.content, type=ActionDescription)
         except msgspec.DecodeError:
             return None
 
-    def join(self, action: Action, links: Links, seconds: float) -> Steps[Action]:
+    def join(self, action: Action, links: Links, seconds: float) -> RequestSteps[Action]:
         """Join an action, and return it with the id that its callbacks will carry."""
         query = {"TimeLimit": str(int(seconds * 1000))}
         response = yield self._request(
@@ -110,15 +110,15 @@ class Client:
         if response.status_code == 404:
             raise ActionRefused(410, f"{action.id} has ended or does not exist")
         if response.status_code != 200:
-            raise _refusal(response, f"{action.id} cannot be joined")
+            raise _response_error(response, f"{action.id} cannot be joined")
         # A daemon accepts several spellings of an id, but a compensation finds its work by one.
         issued = _DAEMON_RECOVERY_URL.fullmatch(response.headers.get(RECOVERY, ""))
         if issued is None:
             return action
-        nesting = action.id.removeprefix(_place(action.id))
+        nesting = action.id.removeprefix(_strip_query(action.id))
         return Action(f"{issued['base']}/{issued['uid']}{nesting}", action.parent)
 
-    def end(self, action: str, verb: str) -> Steps[str]:
+    def end(self, action: str, verb: str) -> RequestSteps[str]:
         """Close or cancel an action and return its status. Raise if it has the opposite outcome."""
         base, uid = self._locate(action)
         response = yield self._request("PUT", base, f"{uid}/{verb}")
@@ -126,24 +126,24 @@ class Client:
             raise ActionRefused(410, f"it cannot {verb}: {response.text or action}")
         status = _read_status(response)
         if response.status_code not in (200, 202, 412):  # Narayana answers a repeat with 412
-            raise _refusal(response, f"{action} could not {verb}")
+            raise _response_error(response, f"{action} could not {verb}")
         if status not in tuple(ActionStatus):
             status = yield from self.status(action)
         if status not in STATUSES[verb]:
             raise ActionRefused(412, f"{action} cannot {verb}: it is {status}")
         return status
 
-    def status(self, action: str) -> Steps[str]:
+    def status(self, action: str) -> RequestSteps[str]:
         """Return the status of an action."""
         base, uid = self._locate(action)
         response = yield self._request("GET", base, f"{uid}/status")
         if response.status_code != 200:
-            raise _refusal(response, f"{action} is not known")
+            raise _response_error(response, f"{action} is not known")
         return _read_status(response)
 
     def _locate(self, action: str) -> tuple[str, str]:
         """Return the configured coordinator to ask about an action, and the action's name there."""
-        base, uid = _split(action)
+        base, uid = _split_id(action)
         return base if base in self._tokens else self.url, uid
 
     def _request(
@@ -160,22 +160,22 @@ class Client:
             headers["Authorization"] = f"Bearer {token}"
         return httpx.Request(method, f"{base}/{path}", params=params, headers=headers)
 
-    async def run(self, steps: Steps[_T], pauses: Sequence[float] = PAUSES) -> _T:
+    async def run(self, steps: RequestSteps[_T], delays: Sequence[float] = RETRY_DELAYS) -> _T:
         """Send the requests of `steps` on the running event loop, retrying after each delay."""
         try:
             request = next(steps)
             while True:
-                request = steps.send(await self._send(request, pauses))
+                request = steps.send(await self._send(request, delays))
         except StopIteration as end:
             result: _T = end.value
             return result
 
-    def run_blocking(self, steps: Steps[_T], pauses: Sequence[float] = PAUSES) -> _T:
+    def run_blocking(self, steps: RequestSteps[_T], delays: Sequence[float] = RETRY_DELAYS) -> _T:
         """Send the requests of `steps` in the calling thread, retrying after each delay."""
         try:
             request = next(steps)
             while True:
-                request = steps.send(self._send_blocking(request, pauses))
+                request = steps.send(self._send_blocking(request, delays))
         except StopIteration as end:
             result: _T = end.value
             return result
@@ -185,11 +185,11 @@ class Client:
         for delay in (*delays, None):
             try:
                 response = await client.send(request)
-                if delay is None or response.status_code not in _NOT_NOW:
+                if delay is None or response.status_code not in _RETRYABLE_STATUSES:
                     return response
             except httpx.HTTPError as error:
-                if delay is None or not _may_repeat(request, error):
-                    raise _silent(request, error) from error
+                if delay is None or not _is_retryable(request, error):
+                    raise _transport_error(request, error) from error
             await asyncio.sleep(delay)
         raise AssertionError
 
@@ -198,18 +198,18 @@ class Client:
         for delay in (*delays, None):
             try:
                 response = client.send(request)
-                if delay is None or response.status_code not in _NOT_NOW:
+                if delay is None or response.status_code not in _RETRYABLE_STATUSES:
                     return response
             except httpx.HTTPError as error:
-                if delay is None or not _may_repeat(request, error):
-                    raise _silent(request, error) from error
+                if delay is None or not _is_retryable(request, error):
+                    raise _transport_error(request, error) from error
             time.sleep(delay)
         raise AssertionError
 
 
 def is_daemon_id(action: str) -> bool:
     """Return whether a daemon may read this as one of its ids, which are UUIDs."""
-    return bool(_DAEMON_UID.search(_split(action)[1]))
+    return bool(_DAEMON_UID.search(_split_id(action)[1]))
 
 
 def _check_url(option: str, url: str) -> str:
@@ -220,13 +220,13 @@ def _check_url(option: str, url: str) -> str:
     return url.rstrip("/")
 
 
-def _place(action: str) -> str:
+def _strip_query(action: str) -> str:
     return action.partition("?")[0]
 
 
-def _split(action: str) -> tuple[str, str]:
+def _split_id(action: str) -> tuple[str, str]:
     """Split an id into its coordinator's URL and its last segment, which is safe in a path."""
-    match = _ID.fullmatch(_place(action.strip()))
+    match = _ID.fullmatch(_strip_query(action.strip()))
     if match is None:
         raise ActionRefused(400, f"{action!r:.200} is not the URL of a long running action")
     return match["base"], match["uid"]
@@ -240,19 +240,19 @@ def _is_untrusted(error: httpx.HTTPError) -> bool:
     return "CERTIFICATE_VERIFY_FAILED" in str(error)
 
 
-def _may_repeat(request: httpx.Request, error: httpx.HTTPError) -> bool:
+def _is_retryable(request: httpx.Request, error: httpx.HTTPError) -> bool:
     """Return whether a retry is safe and can help. Only starting an action is not idempotent."""
     is_safe = request.method != "POST" or isinstance(error, httpx.ConnectError)
     return is_safe and not _is_untrusted(error)
 
 
-def _refusal(response: httpx.Response, summary: str) -> ActionRefused:
+def _response_error(response: httpx.Response, summary: str) -> ActionRefused:
     status = response.status_code if response.status_code in (410, 412) else 503
     hint = ": give a token of its daemon" if response.status_code == 401 else ""
     return ActionRefused(status, f"{summary}: {response.status_code} {response.text:.300}{hint}")
 
 
-def _silent(request: httpx.Request, error: httpx.HTTPError) -> TransactionError:
+def _transport_error(request: httpx.Request, error: httpx.HTTPError) -> TransactionError:
     url = request.url.copy_with(query=None)
     message = (
         f"the coordinator did not respond to {request.method} {url}: {type(error).__name__} {error}"

@@ -46,11 +46,11 @@ class ActionRefused(TransactionError):
         self.status = status
 
 
-class UnknownRepeat(ActionRefused):
+class PossibleDuplicate(ActionRefused):
     """Rejection of work that may already have been done. The caller decides how the action ends."""
 
 
-class Working(msgspec.Struct, frozen=True):
+class ActionContext(msgspec.Struct, frozen=True):
     """The action that code runs in. `task` is "work" in an endpoint, else the callback's name."""
 
     action: Action
@@ -58,7 +58,7 @@ class Working(msgspec.Struct, frozen=True):
     task: str = "work"
 
 
-_working: ContextVar[Working | None] = ContextVar("syncpoint_lra", default=None)
+_current_context: ContextVar[ActionContext | None] = ContextVar("syncpoint_lra", default=None)
 
 
 def current() -> Action | None:
@@ -67,23 +67,23 @@ def current() -> Action | None:
     Returns:
         The action, or None outside of one.
     """
-    context = _working.get()
+    context = _current_context.get()
     return None if context is None else context.action
 
 
-def working() -> Working | None:
+def current_context() -> ActionContext | None:
     """Return the current action together with its participant and task, or None."""
-    return _working.get()
+    return _current_context.get()
 
 
 @contextmanager
-def within(context: Working | None) -> Iterator[None]:
+def use_context(context: ActionContext | None) -> Iterator[None]:
     """Run the block in the given action context, or outside any action if it is None."""
-    token = _working.set(context)
+    token = _current_context.set(context)
     try:
         yield
     finally:
-        _working.reset(token)
+        _current_context.reset(token)
 
 
 def headers() -> dict[str, str]:
@@ -117,7 +117,7 @@ class Transport(httpx.AsyncBaseTransport):
         Returns:
             The inner transport's response.
         """
-        with _carrying(request):
+        with _with_action_header(request):
             return await self._inner.handle_async_request(request)
 
     async def aclose(self) -> None:
@@ -144,7 +144,7 @@ class BlockingTransport(httpx.BaseTransport):
         Returns:
             The inner transport's response.
         """
-        with _carrying(request):
+        with _with_action_header(request):
             return self._inner.handle_request(request)
 
     def close(self) -> None:
@@ -153,7 +153,7 @@ class BlockingTransport(httpx.BaseTransport):
 
 
 @contextmanager
-def _carrying(request: httpx.Request) -> Iterator[None]:
+def _with_action_header(request: httpx.Request) -> Iterator[None]:
     """Add the action header temporarily, because httpx copies a request's headers to redirects."""
     added = {} if CONTEXT in request.headers else headers()
     request.headers.update(added)

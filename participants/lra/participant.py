@@ -15,17 +15,17 @@ import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.lra.client import Client, Steps
+from syncpoint.participants.lra.client import LRAClient, RequestSteps
 from syncpoint.participants.lra.context import (
     Action,
+    ActionContext,
     ActionRefused,
-    UnknownRepeat,
-    Working,
+    PossibleDuplicate,
     current,
-    within,
+    use_context,
 )
 from syncpoint.participants.lra.endpoints import is_endpoint, shows_error
-from syncpoint.participants.lra.visit import visit
+from syncpoint.participants.lra.visit import current_request
 from syncpoint.participants.lra.wire import Links
 
 P = ParamSpec("P")
@@ -35,12 +35,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 Propagation = Literal[
     "required", "requires_new", "nested", "mandatory", "supports", "not_supported", "never"
 ]
-_background: set[asyncio.Task[None]] = set()
-CALLBACKS = "/.lra"
+_background_tasks: set[asyncio.Task[None]] = set()
+CALLBACK_PATH = "/.lra"
 """Path prefix of a service's callback URLs."""
 
 
-class How(msgspec.Struct, frozen=True):
+class ActionOptions(msgspec.Struct, frozen=True):
     """The options of `Participant.action`."""
 
     propagation: Propagation
@@ -49,11 +49,11 @@ class How(msgspec.Struct, frozen=True):
     cancel: bool
 
 
-class Entered(msgspec.Struct, frozen=True):
+class EnteredAction(msgspec.Struct, frozen=True):
     """The action that an endpoint runs in, and whether the endpoint closes it on return."""
 
     action: Action | None
-    ends: bool = False
+    closes_on_return: bool = False
 
 
 class Participant:
@@ -99,9 +99,9 @@ class Participant:
         self.name = name
         self.functions: dict[str, Callable[[Action], Any]] = {}
         """The registered callbacks, by link relation."""
-        self._url = f"{url.rstrip('/')}{CALLBACKS}/{name}"
+        self._url = f"{url.rstrip('/')}{CALLBACK_PATH}/{name}"
         self._path_prefix = unquote(urlsplit(url).path).rstrip("/")
-        self._client = Client(coordinator, token, other_coordinators or {}, os.fspath(ca or ""))
+        self._client = LRAClient(coordinator, token, other_coordinators or {}, os.fspath(ca or ""))
 
     def __repr__(self) -> str:
         return f"<Participant {self.name}: {', '.join(self.functions) or 'no functions yet'}>"
@@ -125,7 +125,7 @@ class Participant:
         Raises:
             ConfigurationError: `function` is not callable.
         """
-        return self._call_back("complete", function)
+        return self._register_callback("complete", function)
 
     def compensate(self, function: F) -> F:
         """Register the callback that undoes the work of a cancelled action.
@@ -140,7 +140,7 @@ class Participant:
         Raises:
             ConfigurationError: `function` is not callable.
         """
-        return self._call_back("compensate", function)
+        return self._register_callback("compensate", function)
 
     def after(self, function: F) -> F:
         """Register the callback that is notified of an action's final status.
@@ -154,9 +154,9 @@ class Participant:
         Raises:
             ConfigurationError: `function` is not callable.
         """
-        return self._call_back("after", function)
+        return self._register_callback("after", function)
 
-    def _call_back(self, name: str, function: F) -> F:
+    def _register_callback(self, name: str, function: F) -> F:
         if not callable(function):
             raise ConfigurationError(f"@{self.name}.{name} decorates a function, without arguments")
         self.functions[name] = function
@@ -215,59 +215,65 @@ class Participant:
             raise ConfigurationError(f"propagation is {propagation!r}: use one of {choices}")
         if not isinstance(timeout, int | float) or timeout < 0:
             raise ConfigurationError(f"timeout is {timeout!r}: give seconds, or 0 for no limit")
-        action_options = How(propagation, timeout, end, cancel)
+        action_options = ActionOptions(propagation, timeout, end, cancel)
         return (
             self._decorate(function, action_options)
             if function
             else lambda f: self._decorate(f, action_options)
         )
 
-    def _decorate(self, function: Callable[..., Any], action_options: How) -> Callable[..., Any]:
+    def _decorate(
+        self, function: Callable[..., Any], action_options: ActionOptions
+    ) -> Callable[..., Any]:
         if inspect.iscoroutinefunction(function):
 
             @wraps(function)
             async def run(*args: Any, **options: Any) -> Any:
-                entered = await self._client.run(_refusing(self._enter(action_options)))
-                with within(self._working(entered)):
+                entered = await self._client.run(_record_rejection(self._enter(action_options)))
+                with use_context(self._create_context(entered)):
                     try:
                         result = await function(*args, **options)
                     except Exception as error:
-                        await self._client.run(self._give_up(entered, action_options, error))
+                        await self._client.run(
+                            self._cancel_after_error(entered, action_options, error)
+                        )
                         raise
                     except asyncio.CancelledError as error:  # a cancelled task cannot wait here
                         run_in_background(
-                            self._client, self._give_up(entered, action_options, error)
+                            self._client, self._cancel_after_error(entered, action_options, error)
                         )
                         raise
-                leaving = self._return(
+                leaving = self._handle_return(
                     entered, action_options, function, result, (*args, *options.values())
                 )
-                await self._client.run(_refusing(leaving))
+                await self._client.run(_record_rejection(leaving))
                 return result
 
             return run
 
         @wraps(function)
         def run_blocking(*args: Any, **options: Any) -> Any:
-            entered = self._client.run_blocking(_refusing(self._enter(action_options)))
-            with within(self._working(entered)):
+            entered = self._client.run_blocking(_record_rejection(self._enter(action_options)))
+            with use_context(self._create_context(entered)):
                 try:
                     result = function(*args, **options)
                 except Exception as error:
-                    self._client.run_blocking(self._give_up(entered, action_options, error))
+                    self._client.run_blocking(
+                        self._cancel_after_error(entered, action_options, error)
+                    )
                     raise
-            leaving = self._return(
+            leaving = self._handle_return(
                 entered, action_options, function, result, (*args, *options.values())
             )
-            self._client.run_blocking(_refusing(leaving))
+            self._client.run_blocking(_record_rejection(leaving))
             return result
 
         return run_blocking
 
-    def _working(self, entered: Entered) -> Working | None:
-        return None if entered.action is None else Working(entered.action, self)
+    def _create_context(self, entered: EnteredAction) -> ActionContext | None:
+        return None if entered.action is None else ActionContext(entered.action, self)
 
-    def _enter(self, action_options: How) -> Steps[Entered]:
+    def _enter(self, action_options: ActionOptions) -> RequestSteps[EnteredAction]:
         """Start or join the endpoint's action, as its propagation requires."""
         incoming, propagation = current(), action_options.propagation
         if propagation == "mandatory" and incoming is None:
@@ -285,7 +291,7 @@ class Participant:
         if propagation in ("never", "not_supported") or (
             propagation == "supports" and incoming is None
         ):
-            return Entered(None)
+            return EnteredAction(None)
         begins = incoming is None or propagation in ("requires_new", "nested")
         if incoming is not None and propagation != "requires_new":
             yield from self._client.check_origin(incoming.id)
@@ -302,21 +308,21 @@ class Participant:
                 if begins:
                     yield from self._client.end(action.id, "cancel")
                 raise
-        return Entered(action, begins if action_options.end is None else action_options.end)
+        return EnteredAction(action, begins if action_options.end is None else action_options.end)
 
-    def _return(
+    def _handle_return(
         self,
-        entered: Entered,
-        action_options: How,
+        entered: EnteredAction,
+        action_options: ActionOptions,
         function: Callable[..., Any],
         result: object,
         arguments: tuple[object, ...],
-    ) -> Steps[None]:
+    ) -> RequestSteps[None]:
         """End the action after `function` has returned, or let the middleware end it.
 
         Only the middleware sees an endpoint's real status, which the framework may still change.
         """
-        has_failed, request = shows_error(result, arguments), visit.get()
+        has_failed, request = shows_error(result, arguments), current_request.get()
         needs_status = not has_failed or isinstance(result, tuple)  # to FastAPI, a tuple is data
         if needs_status and request and is_endpoint(function, arguments, request.request):
             deferred = (
@@ -328,7 +334,9 @@ class Participant:
             has_failed = bool(request.has_failed)
         yield from self._leave(entered, action_options, has_failed=has_failed)
 
-    def _leave(self, entered: Entered, action_options: How, *, has_failed: bool) -> Steps[None]:
+    def _leave(
+        self, entered: EnteredAction, action_options: ActionOptions, *, has_failed: bool
+    ) -> RequestSteps[None]:
         """Close or cancel the action after the endpoint. Cancelling an ended action is ignored."""
         if entered.action is None:
             return
@@ -338,12 +346,14 @@ class Participant:
             except ActionRefused as rejection:
                 if rejection.status not in (410, 412):
                     raise
-        elif entered.ends:
+        elif entered.closes_on_return:
             yield from self._client.end(entered.action.id, "close")
 
-    def _give_up(self, entered: Entered, action_options: How, error: BaseException) -> Steps[None]:
+    def _cancel_after_error(
+        self, entered: EnteredAction, action_options: ActionOptions, error: BaseException
+    ) -> RequestSteps[None]:
         """Cancel the action after an exception. A failure to cancel becomes a note on `error`."""
-        if isinstance(error, UnknownRepeat) and not entered.ends:
+        if isinstance(error, PossibleDuplicate) and not entered.closes_on_return:
             return
         try:
             yield from self._leave(entered, action_options, has_failed=True)
@@ -365,7 +375,7 @@ class Participant:
         Raises:
             ActionRefused: The coordinator rejects the request or does not respond.
         """
-        action_options = How("requires_new", timeout, False, True)
+        action_options = ActionOptions("requires_new", timeout, False, True)
         entered = await self._client.run(self._enter(action_options))
         assert entered.action is not None
         return entered.action
@@ -407,7 +417,7 @@ class Participant:
             action: The action's id.
 
         Returns:
-            The status, such as `Active` or `Closed`.
+            The status, such as `Active` or `StepFenced`.
 
         Raises:
             ActionRefused: The action is unknown, or the coordinator does not respond.
@@ -424,27 +434,27 @@ class Participant:
         Yields:
             The same action.
         """
-        with within(Working(action, self)):
+        with use_context(ActionContext(action, self)):
             yield action
 
 
-def _refusing(steps: Steps[R]) -> Generator[httpx.Request, httpx.Response, R]:
+def _record_rejection(steps: RequestSteps[R]) -> Generator[httpx.Request, httpx.Response, R]:
     """Run `steps`, saving a rejection for the middleware in case the framework swallows it."""
     try:
         return (yield from steps)
     except ActionRefused as rejection:
-        request = visit.get()
+        request = current_request.get()
         if request is not None:
-            request.refused = rejection
+            request.rejection = rejection
         raise
 
 
-def run_in_background(client: Client, steps: Steps[None]) -> None:
+def run_in_background(client: LRAClient, steps: RequestSteps[None]) -> None:
     """Run steps in a task of their own, for a caller that was cancelled and cannot wait."""
 
     async def run() -> None:
         with suppress(ActionRefused):  # the action's time limit still applies
             await client.run(steps)
 
-    _background.add(task := asyncio.create_task(run()))
-    task.add_done_callback(_background.discard)
+    _background_tasks.add(task := asyncio.create_task(run()))
+    task.add_done_callback(_background_tasks.discard)

@@ -43,7 +43,7 @@ def _create_context(ca: str, *cache_key: str | None) -> ssl.SSLContext:
     return create_tls_context(ca)
 
 
-class Pool:
+class HTTPClientPool:
     """One client for all threads, closed at exit, and one per event loop, closed with the loop."""
 
     def __init__(self, tls: ssl.SSLContext, pid: int) -> None:
@@ -97,10 +97,10 @@ class Pool:
             client.close()
 
 
-def get_pool(tls: ssl.SSLContext) -> Pool:
+def get_pool(tls: ssl.SSLContext) -> HTTPClientPool:
     """Return this process's pool. A forked child neither uses nor closes its parent's."""
     key = (tls, os.getpid())
-    return _pools.get(key) or _pools.setdefault(key, Pool(*key))
+    return _pools.get(key) or _pools.setdefault(key, HTTPClientPool(*key))
 
 
-_pools: dict[tuple[ssl.SSLContext, int], Pool] = {}
+_pools: dict[tuple[ssl.SSLContext, int], HTTPClientPool] = {}

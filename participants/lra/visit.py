@@ -11,13 +11,13 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from syncpoint.participants.lra.client import Client, Steps
+    from syncpoint.participants.lra.client import LRAClient, RequestSteps
     from syncpoint.participants.lra.context import ActionRefused
 
-    Ending = tuple[Client, Callable[[bool], Steps[None]]]
+    DeferredEnd = tuple[LRAClient, Callable[[bool], RequestSteps[None]]]
     """A client, and the steps that end an action given whether the request failed."""
 
-BODY_BYTES_MAX = 1024 * 1024
+MAX_BODY_BYTES = 1024 * 1024
 """The middleware reads a body up to this size in advance, to recognize a repeated request."""
 
 
@@ -31,14 +31,14 @@ def fingerprint_request(method: str, target: str, headers: Mapping[str, str], bo
         body: The whole body, or more than `MAX_BODY_BYTES` bytes of it.
     """
     key = headers.get("idempotency-key", "")
-    if not key and len(body) > BODY_BYTES_MAX:
+    if not key and len(body) > MAX_BODY_BYTES:
         return ""
     digest = hashlib.sha256(ascii((method, target, key)).encode())
     digest.update(b"" if key else body)
     return digest.hexdigest()
 
 
-class Visit:
+class RequestState:
     """One request to the service.
 
     Attributes:
@@ -53,29 +53,29 @@ class Visit:
     def __init__(self, request: Mapping[str, Any], fingerprint: str) -> None:
         self.request = request
         self.fingerprint = fingerprint
-        self.refused: ActionRefused | None = None
+        self.rejection: ActionRefused | None = None
         self.has_failed: bool | None = None
         self.has_rolled_back = False
         self.id = secrets.token_hex(8)
         self._lock = threading.Lock()
-        self._endings: list[Ending] = []
+        self._deferred: list[DeferredEnd] = []
         self._blocks: set[int] = set()
         self._next_block = 0
 
-    def defer(self, deferred: Ending) -> bool:
+    def defer(self, deferred: DeferredEnd) -> bool:
         """End an action once the response status is known; return False if it is known already."""
         with self._lock:
             if self.has_failed is None:
-                self._endings.append(deferred)
+                self._deferred.append(deferred)
             return self.has_failed is None
 
-    def record_status(self, status: int) -> list[tuple[Client, Steps[None]]]:
+    def record_status(self, status: int) -> list[tuple[LRAClient, RequestSteps[None]]]:
         """Record the response status, and return the deferred steps. Only the first call counts."""
         with self._lock:
             if self.has_failed is not None:
                 return []
-            self.has_failed = status >= 400 or self.refused is not None
-            return [(client, end(self.has_failed)) for client, end in self._endings]
+            self.has_failed = status >= 400 or self.rejection is not None
+            return [(client, end(self.has_failed)) for client, end in self._deferred]
 
     def claim_block(self) -> int:
         """Number a barrier block with the lowest number that no running or committed block has."""
@@ -93,4 +93,4 @@ class Visit:
             self._next_block = min(self._next_block, number)
 
 
-visit: ContextVar[Visit | None] = ContextVar("syncpoint_lra_visit", default=None)
+current_request: ContextVar[RequestState | None] = ContextVar("syncpoint_lra_visit", default=None)

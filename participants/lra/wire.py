@@ -82,7 +82,7 @@ def encode_query(url: str) -> str:
     return base + mark + _UNSAFE.sub(lambda match: quote(match[0], safe=""), query)
 
 
-def read_links(text: str) -> Links:
+def parse_links(text: str) -> Links:
     """Parse the links in a header or body, in any order, or expand a bare participant URL.
 
     Raises:
@@ -90,7 +90,7 @@ def read_links(text: str) -> Links:
     """
     text = text.strip()
     if _URL.fullmatch(text):
-        return _of_participant(text)
+        return _default_links(text)
     urls: dict[str, str] = {}
     position = 0
     while position < len(text):
@@ -103,19 +103,19 @@ def read_links(text: str) -> Links:
         relation = _RELATION.search(link["parameters"])
         for name in (relation[1] or relation[2]).lower().split() if relation else ():
             if name == "participant":
-                urls |= msgspec.structs.asdict(_of_participant(link["url"]))
+                urls |= msgspec.structs.asdict(_default_links(link["url"]))
             elif name in Links.__struct_fields__:
                 urls[name] = encode_query(link["url"].strip())
         position = link.end()
     return Links(**urls)
 
 
-def _of_participant(url: str) -> Links:
+def _default_links(url: str) -> Links:
     base = url.strip().rstrip("/")
     return Links(f"{base}/complete", f"{base}/compensate", f"{base}/status")
 
 
-def read_status(text: str) -> ParticipantStatus | None:
+def parse_participant_status(text: str) -> ParticipantStatus | None:
     """Parse a participant's status from plain text or JSON; return None if it is not one."""
     try:
         return ParticipantStatus(text.strip().strip('"'))

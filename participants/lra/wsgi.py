@@ -10,11 +10,21 @@ from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Any
 
-from syncpoint.participants.lra.barrier import HasHappened
-from syncpoint.participants.lra.callbacks import Answer, Call, Callbacks, refuse_unverified
-from syncpoint.participants.lra.context import Action, ActionRefused, Working, within
+from syncpoint.participants.lra.barrier import AlreadyApplied
+from syncpoint.participants.lra.callbacks import (
+    CallbackInvocation,
+    CallbackResponse,
+    CallbackRouter,
+    reject_unverified,
+)
+from syncpoint.participants.lra.context import Action, ActionContext, ActionRefused, use_context
 from syncpoint.participants.lra.participant import Participant
-from syncpoint.participants.lra.visit import BODY_BYTES_MAX, Visit, fingerprint_request, visit
+from syncpoint.participants.lra.visit import (
+    MAX_BODY_BYTES,
+    RequestState,
+    current_request,
+    fingerprint_request,
+)
 from syncpoint.participants.lra.wire import CONTEXT, PARENT
 
 StartResponse = Callable[..., Any]
@@ -36,7 +46,7 @@ class WSGILRAMiddleware:
 
     def __init__(self, app: Application, *, participants: Iterable[Participant] = ()) -> None:
         self._app = app
-        self._callbacks = Callbacks(participants)
+        self._callbacks = CallbackRouter(participants)
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         headers = {
@@ -48,58 +58,60 @@ class WSGILRAMiddleware:
         method = environ["REQUEST_METHOD"]
         route = self._callbacks.find(path)
         if route is not None and method == "PUT":
-            return _answer(start_response, *self._call_back(*route, headers, _read_ahead(environ)))
+            return _respond(
+                start_response, *self._handle_callback(*route, headers, _read_ahead(environ))
+            )
         action_context, fingerprint = None, ""
         if id := headers.get(CONTEXT.lower(), ""):
-            action_context = Working(Action(id, headers.get(PARENT.lower(), "")))
+            action_context = ActionContext(Action(id, headers.get(PARENT.lower(), "")))
             target = f"{environ.get('SCRIPT_NAME', '')}{path}?{environ.get('QUERY_STRING', '')}"
             fingerprint = fingerprint_request(method, target, headers, _read_ahead(environ))
-        request = Visit(environ, fingerprint)
-        token = visit.set(request)
+        request = RequestState(environ, fingerprint)
+        token = current_request.set(request)
 
         def start(status: str, *rest: Any, **options: Any) -> Callable[[bytes], None]:
             _end_actions(request, int(status.split()[0]))
-            if request.refused is not None:
+            if request.rejection is not None:
                 return lambda part: None
             write: Callable[[bytes], None] = start_response(status, *rest, **options)
             return write
 
         try:
-            with within(action_context):
+            with use_context(action_context):
                 response = self._app(environ, start)
         except BaseException as error:
-            rejection = request.refused
+            rejection = request.rejection
             _end_actions(request, 500)
             if rejection is None or not isinstance(error, Exception):
                 raise
-            return _answer(start_response, rejection.status, str(rejection))
+            return _respond(start_response, rejection.status, str(rejection))
         finally:
-            visit.reset(token)
+            current_request.reset(token)
         _end_actions(request, 200)  # if the response starts lazily, the endpoint's result decides
-        if request.refused is None:
+        if request.rejection is None:
             return response
         if hasattr(response, "close"):
             response.close()
-        return _answer(start_response, request.refused.status, str(request.refused))
+        return _respond(start_response, request.rejection.status, str(request.rejection))
 
-    def _call_back(
+    def _handle_callback(
         self, participant: Participant, task: str, headers: dict[str, str], body: bytes
-    ) -> Answer:
+    ) -> CallbackResponse:
         steps = self._callbacks.verify(participant, task, headers, body.decode("latin-1"))
         try:
-            call = participant._client.run_blocking(steps, pauses=())  # the coordinator retries
+            call = participant._client.run_blocking(steps, delays=())  # the coordinator retries
         except ActionRefused as rejection:
-            return refuse_unverified(rejection)
-        return _run(call) if isinstance(call, Call) else call
+            return reject_unverified(rejection)
+        return _run_callback(call) if isinstance(call, CallbackInvocation) else call
 
 
-def _end_actions(request: Visit, status: int) -> None:
+def _end_actions(request: RequestState, status: int) -> None:
     """Close or cancel the actions that wait for the response status."""
     for client, steps in request.record_status(status):
         try:
             client.run_blocking(steps)
         except ActionRefused as rejection:
-            request.refused = rejection
+            request.rejection = rejection
 
 
 def _read_ahead(environ: dict[str, Any]) -> bytes:
@@ -112,14 +124,16 @@ def _read_ahead(environ: dict[str, Any]) -> bytes:
     else:
         return b""
     stream, body = environ["wsgi.input"], bytearray()
-    limit = min(length, BODY_BYTES_MAX + 1)
+    limit = min(length, MAX_BODY_BYTES + 1)
     while len(body) < limit and (part := stream.read(limit - len(body))):
         body += part
-    environ["wsgi.input"] = io.BufferedReader(_Replay(bytes(body), stream, length - len(body)))
+    environ["wsgi.input"] = io.BufferedReader(
+        _ReplayStream(bytes(body), stream, length - len(body))
+    )
     return bytes(body)
 
 
-class _Replay(io.RawIOBase):
+class _ReplayStream(io.RawIOBase):
     """Stream of the bytes that were read ahead, followed by up to `remaining` bytes of `rest`."""
 
     def __init__(self, head: bytes, rest: Any, remaining: int) -> None:
@@ -139,19 +153,19 @@ class _Replay(io.RawIOBase):
         return len(part)
 
 
-def _run(call: Call) -> Answer:
+def _run_callback(call: CallbackInvocation) -> CallbackResponse:
     error: BaseException | None = None
-    with call, within(call.working):
+    with call, use_context(call.context):
         try:
-            result = call.function(call.working.action)
+            result = call.function(call.context.action)
             if inspect.iscoroutine(result):
                 asyncio.run(result)
-        except (Exception, HasHappened) as raised:
+        except (Exception, AlreadyApplied) as raised:
             error = raised
-    return call.answer(error)
+    return call.build_response(error)
 
 
-def _answer(start: StartResponse, status: int, text: str) -> Iterable[bytes]:
+def _respond(start: StartResponse, status: int, text: str) -> Iterable[bytes]:
     body = text.encode()
     headers = [
         ("Content-Type", "text/plain; charset=utf-8"),

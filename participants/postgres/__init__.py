@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import needed
+from syncpoint.coordinator.extras import requires_extra
 
-with needed("postgres"):
+with requires_extra("postgres"):
     from syncpoint.participants.postgres.participant import PostgreSQL
     from syncpoint.participants.postgres.replies import DatabaseUnavailable
 

@@ -11,24 +11,24 @@ from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from typing import Any
 
-from syncpoint.coordinator.transaction.unawaited import shown
+from syncpoint.coordinator.transaction.unawaited import format_call
 
-CURSOR_VERBS = (
+CURSOR_METHODS = (
     *("execute", "executemany", "stream", "copy", "results", "set_result"),
     *("fetchone", "fetchmany", "fetchall", "scroll"),
 )
 
 
-def remembered(cls: type, names: Iterable[str], tracker_path: str) -> dict[str, Any]:
+def track_methods(cls: type, names: Iterable[str], tracker_path: str) -> dict[str, Any]:
     """Return tracking wrappers of the named methods, for use in a subclass.
 
     `tracker_path` is the dotted attribute path from an instance to its tracker of awaitables.
     """
     methods = {name: getattr(cls, name) for name in names if hasattr(cls, name)}
-    return {name: _remembered(method, tracker_path) for name, method in methods.items()}
+    return {name: _track_method(method, tracker_path) for name, method in methods.items()}
 
 
-def _remembered(method: Callable[..., Any], tracker_path: str) -> Callable[..., Any]:
+def _track_method(method: Callable[..., Any], tracker_path: str) -> Callable[..., Any]:
     # Every statement passes through here, so keep the number of calls minimal.
     if inspect.iscoroutinefunction(method):
         get_call_tracker = attrgetter(f"{tracker_path}.call")
@@ -43,24 +43,26 @@ def _remembered(method: Callable[..., Any], tracker_path: str) -> Callable[..., 
             block = method(self, *args, **options)
             generator = getattr(block, "gen", block)  # contextlib keeps it there
             if inspect.isasyncgen(generator):
-                get_other_tracker(self)(partial(_left, generator, _position(generator)))
+                get_other_tracker(self)(
+                    partial(_describe_if_unstarted, generator, _instruction_offset(generator))
+                )
             return block
 
     return wraps(method)(ask)
 
 
-def _left(generator: Any, initial_offset: int | None) -> str:
-    return shown(generator) if _position(generator) == initial_offset else ""
+def _describe_if_unstarted(generator: Any, initial_offset: int | None) -> str:
+    return format_call(generator) if _instruction_offset(generator) == initial_offset else ""
 
 
-def _position(generator: Any) -> int | None:
+def _instruction_offset(generator: Any) -> int | None:
     """Return an async generator's bytecode offset, or None once it has finished."""
     return None if generator.ag_frame is None else generator.ag_frame.f_lasti
 
 
 @lru_cache(maxsize=100)
-def cursors_like(cls: type) -> type:
+def tracked_cursor_class(cls: type) -> type:
     """Return a subclass of the cursor class whose asynchronous methods are tracked."""
-    methods = remembered(cls, CURSOR_VERBS, "connection.terms.handed_out")
+    methods = track_methods(cls, CURSOR_METHODS, "connection.terms.handed_out")
     names = {"__slots__": (), "__module__": cls.__module__, "__qualname__": cls.__qualname__}
     return type(cls.__name__, (cls,), {**names, **methods})

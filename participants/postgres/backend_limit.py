@@ -31,7 +31,7 @@ class BackendLimit:
         self._opening = 0
         self._abandoned: set[str] = set()
         """For each abandoned backend, an SQL condition on `pg_stat_activity`."""
-        self._turn = asyncio.Lock()
+        self._check_lock = asyncio.Lock()
 
     async def connect(self) -> ServerConnection:
         """Open a connection.
@@ -39,14 +39,16 @@ class BackendLimit:
         Raises:
             DatabaseUnavailable: Open connections and abandoned backends already fill the pool.
         """
-        if self._has_room(self._opening):
+        if self._has_capacity(self._opening):
             return await self._connect_and_check()
-        async with self._turn:  # the check needs a backend too: exceed the size by one at most
+        async with (
+            self._check_lock
+        ):  # the check needs a backend too: exceed the size by one at most
             return await self._connect_and_check()
 
     def track(self, connection: ServerConnection) -> None:
         """Count a connection until it is closed, and its backend until that has stopped."""
-        server_info = connection.greeting
+        server_info = connection.server_info
         if connection.is_pooled:
             tag = f"/* syncpoint {secrets.token_hex(6)} */ "
             connection.tag = tag.encode()
@@ -55,7 +57,7 @@ class BackendLimit:
             backend_start = "(extract(epoch FROM backend_start) * 1000000)::bigint"
             condition = (
                 f"pid = {server_info.process_id:d} AND {backend_start} = "
-                f"{server_info.process_began_us:d}"
+                f"{server_info.backend_start_us:d}"
             )
 
         def closed(may_be_running: bool) -> None:
@@ -66,7 +68,7 @@ class BackendLimit:
         self._open.add(connection)
         connection.on_close = closed
 
-    def _has_room(self, opening: int = 0) -> bool:
+    def _has_capacity(self, opening: int = 0) -> bool:
         return not self._abandoned or len(self._abandoned) + len(self._open) + opening < self._size
 
     async def _connect_and_check(self) -> ServerConnection:
@@ -74,7 +76,7 @@ class BackendLimit:
         try:
             connection = await self._connect()
             try:
-                await self._wait_for_room(connection)
+                await self._wait_for_capacity(connection)
             except BaseException:
                 connection.close()
                 raise
@@ -83,16 +85,16 @@ class BackendLimit:
         self.track(connection)
         return connection
 
-    async def _wait_for_room(self, connection: ServerConnection) -> None:
+    async def _wait_for_capacity(self, connection: ServerConnection) -> None:
         for _ in range(POLLS):
             if conditions := list(self._abandoned):
-                reply = await connection.ask(_list_running(conditions))
+                reply = await connection.execute(_list_running(conditions))
                 if not reply.connected:
                     raise DatabaseUnavailable(f"{self._name} was lost: {reply}")
                 # An error means that the role may not look, and must not keep the pool empty.
                 running = {conditions[int(row[0] or 0)] for row in reply.rows}
                 self._abandoned -= set(conditions) - running
-            if self._has_room():
+            if self._has_capacity():
                 return
             await asyncio.sleep(POLL_SECONDS)
         raise DatabaseUnavailable(

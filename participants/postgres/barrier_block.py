@@ -23,41 +23,46 @@ import psycopg
 from psycopg import AsyncConnection, Connection
 from psycopg.rows import tuple_row
 
-from syncpoint.coordinator.barrier import BarrierRow, OperationOver
+from syncpoint.coordinator.barrier import BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.participants.postgres.barrier_table import TABLE, Place, Standing
-from syncpoint.participants.postgres.guest import comes_from_sqlalchemy, refuse_unless_at_rest
-from syncpoint.participants.postgres.leased import Leased
+from syncpoint.participants.postgres.barrier_table import TABLE, BarrierStatus, BarrierTable
+from syncpoint.participants.postgres.guest import check_idle, is_sqlalchemy_object
+from syncpoint.participants.postgres.leased import BaseManagedConnection
 from syncpoint.participants.postgres.replication import AWAIT_STANDBYS, UNCONFIRMED
 from syncpoint.participants.postgres.replies import is_replication_warning
 
-_MENDED_BY_PEOPLE = ("42P01", "42501")
+_SETUP_SQLSTATES = ("42P01", "42501")
 """undefined_table and insufficient_privilege, which an operator must fix."""
 
 
-class Block:
+class BarrierTransaction:
     """Context manager that implements `Barrier`. `deadline` is in `time.monotonic` seconds."""
 
     def __init__(
-        self, participant: str, table: Place, row: BarrierRow, deadline: float, connection: Any
+        self,
+        participant: str,
+        table: BarrierTable,
+        row: BarrierRow,
+        deadline: float,
+        connection: Any,
     ) -> None:
         self._participant = participant
-        self._place = table
+        self._table = table
         self._row = row
         self._deadline = deadline
         self._connection = connection
         self._marker = secrets.token_hex(8)
         self._result = b""
-        self._inside: AbstractAsyncContextManager[None] | None = None
-        self._inside_blocking: AbstractContextManager[None] | None = None
+        self._context: AbstractAsyncContextManager[None] | None = None
+        self._sync_context: AbstractContextManager[None] | None = None
 
     def result(self, value: bytes) -> None:
         """Set the result that is stored with the step's effect."""
         self._result = value
 
-    async def __aenter__(self) -> Block:
-        self._inside = self._transaction()
-        await self._inside.__aenter__()
+    async def __aenter__(self) -> BarrierTransaction:
+        self._context = self._transaction()
+        await self._context.__aenter__()
         return self
 
     async def __aexit__(
@@ -66,12 +71,12 @@ class Block:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        assert self._inside is not None
-        await self._inside.__aexit__(kind, error, traceback)
+        assert self._context is not None
+        await self._context.__aexit__(kind, error, traceback)
 
-    def __enter__(self) -> Block:
-        self._inside_blocking = self._transaction_blocking()
-        self._inside_blocking.__enter__()
+    def __enter__(self) -> BarrierTransaction:
+        self._sync_context = self._transaction_blocking()
+        self._sync_context.__enter__()
         return self
 
     def __exit__(
@@ -80,49 +85,49 @@ class Block:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        assert self._inside_blocking is not None
-        self._inside_blocking.__exit__(kind, error, traceback)
+        assert self._sync_context is not None
+        self._sync_context.__exit__(kind, error, traceback)
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[None]:
         with ExitStack() as after_commit:
-            async with self._begun() as driver:
+            async with self._begin() as driver:
                 after_commit.enter_context(self._require_replication(driver))
                 async with driver.cursor(row_factory=tuple_row) as cursor:
-                    with self._explained():
-                        await cursor.execute(self._enter(), prepare=False)
+                    with self._translate_errors():
+                        await cursor.execute(self._enter_sql(), prepare=False)
                     while cursor.nextset():
                         pass
-                    already_done = self._read(await cursor.fetchone())
+                    already_done = self._parse_status(await cursor.fetchone())
                     if already_done is not None:
                         await cursor.execute(AWAIT_STANDBYS, prepare=False)
                 if already_done is None:
-                    with self._no_silent_end():
+                    with self._reject_rollback():
                         yield
                     async with driver.cursor() as cursor:
-                        await cursor.execute(self._keep(), prepare=False)
-                        self._refuse_unless_whole(cursor.rowcount)
+                        await cursor.execute(self._store_result_sql(), prepare=False)
+                        self._check_not_interrupted(cursor.rowcount)
         if already_done is not None:
             raise already_done
 
     @contextmanager
     def _transaction_blocking(self) -> Iterator[None]:
-        with ExitStack() as after_commit, self._begun_blocking() as driver:
+        with ExitStack() as after_commit, self._begin_blocking() as driver:
             after_commit.enter_context(self._require_replication(driver))
             with driver.cursor(row_factory=tuple_row) as cursor:
-                with self._explained():
-                    cursor.execute(self._enter(), prepare=False)
+                with self._translate_errors():
+                    cursor.execute(self._enter_sql(), prepare=False)
                 while cursor.nextset():
                     pass
-                already_done = self._read(cursor.fetchone())
+                already_done = self._parse_status(cursor.fetchone())
                 if already_done is not None:
                     cursor.execute(AWAIT_STANDBYS, prepare=False)
             if already_done is None:
-                with self._no_silent_end():
+                with self._reject_rollback():
                     yield
                 with driver.cursor() as cursor:
-                    cursor.execute(self._keep(), prepare=False)
-                    self._refuse_unless_whole(cursor.rowcount)
+                    cursor.execute(self._store_result_sql(), prepare=False)
+                    self._check_not_interrupted(cursor.rowcount)
         if already_done is not None:
             raise already_done
 
@@ -146,36 +151,36 @@ class Block:
     # Beginning the transaction with the connection's own library.
 
     @asynccontextmanager
-    async def _begun(self) -> AsyncIterator[AsyncConnection[Any]]:
+    async def _begin(self) -> AsyncIterator[AsyncConnection[Any]]:
         connection = self._connection
-        if comes_from_sqlalchemy(connection):
-            from syncpoint.participants.postgres.barrier_sessions import begun
+        if is_sqlalchemy_object(connection):
+            from syncpoint.participants.postgres.barrier_sessions import begin_barrier
 
-            async with begun(connection) as driver:
+            async with begin_barrier(connection) as driver:
                 yield driver
             return
         if not isinstance(connection, AsyncConnection):
-            raise self._unfit("`async with` needs an asynchronous connection")
-        self._refuse_unless_free(connection)
+            raise self._wrong_type_error("`async with` needs an asynchronous connection")
+        self._check_available(connection)
         async with connection.transaction():
             yield connection
 
     @contextmanager
-    def _begun_blocking(self) -> Iterator[Connection[Any]]:
+    def _begin_blocking(self) -> Iterator[Connection[Any]]:
         connection = self._connection
-        if comes_from_sqlalchemy(connection):
-            from syncpoint.participants.postgres.barrier_sessions import begun_blocking
+        if is_sqlalchemy_object(connection):
+            from syncpoint.participants.postgres.barrier_sessions import begin_barrier_blocking
 
-            with begun_blocking(connection) as driver:
+            with begin_barrier_blocking(connection) as driver:
                 yield driver
             return
         if not isinstance(connection, Connection):
-            raise self._unfit("`with` needs a synchronous connection")
-        self._refuse_unless_free(connection)
+            raise self._wrong_type_error("`with` needs a synchronous connection")
+        self._check_available(connection)
         with connection.transaction():
             yield connection
 
-    def _unfit(self, requirement: str) -> ConfigurationError:
+    def _wrong_type_error(self, requirement: str) -> ConfigurationError:
         type_name = f"{type(self._connection).__module__}.{type(self._connection).__qualname__}"
         return ConfigurationError(
             f"the barrier of {self._participant} was given a {type_name}: {requirement} "
@@ -183,50 +188,50 @@ class Block:
             "SQLAlchemy connection or session that uses psycopg"
         )
 
-    def _refuse_unless_free(self, connection: AsyncConnection[Any] | Connection[Any]) -> None:
-        if isinstance(connection, Leased):
+    def _check_available(self, connection: AsyncConnection[Any] | Connection[Any]) -> None:
+        if isinstance(connection, BaseManagedConnection):
             raise ConfigurationError(
                 f"this connection belongs to a global transaction, and the barrier of "
                 f"{self._participant} is a local one: give it a connection of the step's own, or "
                 "make the step transactional"
             )
-        refuse_unless_at_rest(self._participant, connection)
+        check_idle(self._participant, connection)
 
     # Statements and their results.
 
-    def _enter(self) -> bytes:
+    def _enter_sql(self) -> bytes:
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
         limit_ms = max(int(remaining * 1000), 1)
-        return self._place.enter(self._row, self._marker, limit_ms).encode()
+        return self._table.enter_sql(self._row, self._marker, limit_ms).encode()
 
-    def _keep(self) -> bytes:
-        return self._place.keep(self._row, self._marker, self._result).encode()
+    def _store_result_sql(self) -> bytes:
+        return self._table.store_result_sql(self._row, self._marker, self._result).encode()
 
-    def _read(self, row: Sequence[Any] | None) -> OperationOver | None:
+    def _parse_status(self, row: Sequence[Any] | None) -> OperationAlreadyFinished | None:
         """Return the exception to raise once an existing row is known to be replicated."""
         status, result = row or (None, None)
-        match _text(status):
-            case Standing.OURS:
+        match _to_text(status):
+            case BarrierStatus.INSERTED:
                 return None
-            case Standing.HAPPENED:
-                return OperationOver(bytes.fromhex(_text(result)))
-            case Standing.CLOSED:
-                return OperationOver(None)
-            case Standing.FORGOTTEN:
-                raise forgotten(self._participant, self._row)
+            case BarrierStatus.COMPLETED:
+                return OperationAlreadyFinished(bytes.fromhex(_to_text(result)))
+            case BarrierStatus.CLOSED:
+                return OperationAlreadyFinished(None)
+            case BarrierStatus.PURGED:
+                raise purged_run_error(self._participant, self._row)
         raise ConfigurationError(
             f"the barrier's connection leads to a different database than {self._participant}, so "
             "recovery would not find the step: connect it to that database"
         )
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except psycopg.Error as error:
-            if error.sqlstate not in _MENDED_BY_PEOPLE:
+            if error.sqlstate not in _SETUP_SQLSTATES:
                 raise
             raise ConfigurationError(
                 f"the barrier of {self._participant} cannot use table {TABLE} on this connection: "
@@ -236,7 +241,7 @@ class Block:
             ) from error
 
     @contextmanager
-    def _no_silent_end(self) -> Iterator[None]:
+    def _reject_rollback(self) -> Iterator[None]:
         """Turn `psycopg.Rollback` into an error, or the step would be recorded as complete."""
         try:
             yield
@@ -246,7 +251,7 @@ class Block:
                 "no effect; raise your own exception to give the reason"
             ) from error
 
-    def _refuse_unless_whole(self, rows: int) -> None:
+    def _check_not_interrupted(self, rows: int) -> None:
         if rows != 1:
             raise TransactionError(
                 f"the barrier transaction of {self._participant} was ended inside its block: "
@@ -255,7 +260,7 @@ class Block:
             )
 
 
-def forgotten(participant: str, row: BarrierRow) -> TransactionError:
+def purged_run_error(participant: str, row: BarrierRow) -> TransactionError:
     """Build the error for an operation of a run that is older than the horizon."""
     return TransactionError(
         f"{participant} accepts no more steps of saga run {row.run}: runs of that age have been "
@@ -263,6 +268,6 @@ def forgotten(participant: str, row: BarrierRow) -> TransactionError:
     )
 
 
-def _text(value: str | bytes | None) -> str:
+def _to_text(value: str | bytes | None) -> str:
     """Convert a column to text; psycopg returns bytes if the session has no encoding."""
     return value.decode() if isinstance(value, bytes) else value or ""

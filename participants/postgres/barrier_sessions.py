@@ -12,11 +12,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.sessions import dialect_problem
+from syncpoint.participants.postgres.sessions import find_dialect_problem
 
 
 @asynccontextmanager
-async def begun(candidate: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
+async def begin_barrier(candidate: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
     """Run the block in a transaction and yield the underlying psycopg connection.
 
     Raises:
@@ -24,33 +24,33 @@ async def begun(candidate: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
     """
     target = candidate() if isinstance(candidate, async_scoped_session) else candidate
     if not isinstance(target, AsyncSession | AsyncConnection):
-        raise _unfit(target, "`async with` needs an AsyncSession or AsyncConnection")
-    _refuse_unless_free(target)
+        raise _wrong_type_error(target, "`async with` needs an AsyncSession or AsyncConnection")
+    _check_no_transaction(target)
     async with target.begin():
         connection = target if isinstance(target, AsyncConnection) else await target.connection()
         _check_dialect(connection.sync_connection)
         raw = await connection.get_raw_connection()
-        yield _in_transactions(raw.driver_connection)
+        yield _reject_autocommit(raw.driver_connection)
 
 
 @contextmanager
-def begun_blocking(candidate: Any) -> Iterator[psycopg.Connection[Any]]:
+def begin_barrier_blocking(candidate: Any) -> Iterator[psycopg.Connection[Any]]:
     """Run the block in a synchronous transaction and yield the psycopg connection."""
     target = candidate() if isinstance(candidate, scoped_session) else candidate
     if not isinstance(target, Session | Connection):
-        raise _unfit(target, "`with` needs a Session or Connection")
-    _refuse_unless_free(target)
+        raise _wrong_type_error(target, "`with` needs a Session or Connection")
+    _check_no_transaction(target)
     with target.begin():
         connection = target if isinstance(target, Connection) else target.connection()
         _check_dialect(connection)
-        yield _in_transactions(connection.connection.driver_connection)
+        yield _reject_autocommit(connection.connection.driver_connection)
 
 
-def _unfit(target: object, requirement: str) -> ConfigurationError:
+def _wrong_type_error(target: object, requirement: str) -> ConfigurationError:
     return ConfigurationError(f"a barrier was given a {type(target).__name__}: {requirement}")
 
 
-def _refuse_unless_free(target: Any) -> None:
+def _check_no_transaction(target: Any) -> None:
     if target.in_transaction():
         raise ConfigurationError(
             f"the {type(target).__name__} has an open transaction, and a barrier begins one: hand "
@@ -59,11 +59,11 @@ def _refuse_unless_free(target: Any) -> None:
 
 
 def _check_dialect(connection: Connection | None) -> None:
-    if connection is not None and (problem := dialect_problem(connection.engine)):
+    if connection is not None and (problem := find_dialect_problem(connection.engine)):
         raise ConfigurationError(f"a barrier cannot use this connection: {problem}")
 
 
-def _in_transactions(driver: Any) -> Any:
+def _reject_autocommit(driver: Any) -> Any:
     """Return the connection; in autocommit mode the barrier row would commit before the work."""
     if driver.autocommit:
         raise ConfigurationError(

@@ -14,7 +14,7 @@ from enum import StrEnum
 
 from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.postgresql.statements import LIFE
+from syncpoint.coordinator.postgresql.statements import INCARNATION
 from syncpoint.participants.postgres.replication import AWAIT_STANDBYS, LABEL
 
 TABLE = "syncpoint_barrier"
@@ -42,20 +42,20 @@ _NO_RUN = "00000000-0000-0000-0000-000000000000"
 _HORIZON = f"run = '{_NO_RUN}' AND step = '' AND operation = ''"
 
 
-class Standing(StrEnum):
+class BarrierStatus(StrEnum):
     """The status of an operation, as seen after an attempt to insert its row."""
 
-    OURS = "ours"
+    INSERTED = "ours"
     """This transaction inserted the row."""
-    HAPPENED = "happened"
+    COMPLETED = "happened"
     CLOSED = "closed"
-    FORGOTTEN = "forgotten"
+    PURGED = "forgotten"
     """The run is older than the horizon."""
-    ELSEWHERE = "elsewhere"
+    WRONG_DATABASE = "elsewhere"
     """The connection leads to another database."""
 
 
-class Place:
+class BarrierTable:
     """Statement builder for the barrier table of one database.
 
     `name` is schema-qualified. The statements verify the database name and system identifier, and
@@ -66,14 +66,14 @@ class Place:
         self, name: str, database: str, system_identifier: int, incarnation: int = 0
     ) -> None:
         self._table = name
-        self._here = (
-            f"current_database() = {quoted(database)} AND {system_identifier:d} = "
+        self._same_database = (
+            f"current_database() = {text_literal(database)} AND {system_identifier:d} = "
             "(SELECT system_identifier FROM pg_control_system())"
         )
         if incarnation:
-            self._here += f" AND {LIFE} = {incarnation:d}"
+            self._same_database += f" AND {INCARNATION} = {incarnation:d}"
 
-    def enter(self, row: BarrierRow, marker: str, limit_ms: int) -> str:
+    def enter_sql(self, row: BarrierRow, marker: str, limit_ms: int) -> str:
         """Build the statements that start an operation; the last one returns its status.
 
         `marker` is a hexadecimal string, set locally so that a raw COMMIT or ROLLBACK clears it.
@@ -86,47 +86,49 @@ class Place:
                 f"SET LOCAL syncpoint.barrier = '{marker}'",
                 "SELECT set_config('synchronous_commit', 'on', true) "
                 "WHERE current_setting('synchronous_commit') NOT IN ('on', 'remote_apply')",
-                self._insert(row, "''"),
-                self._found(row),
+                self._insert_sql(row, "''"),
+                self._status_sql(row),
             )
         )
 
-    def close(self, row: BarrierRow, limit_ms: int) -> str:
+    def close_sql(self, row: BarrierRow, limit_ms: int) -> str:
         """Build a transaction that prevents an operation from starting, unless it already has."""
         return LABEL + "; ".join(
             (
                 "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE",
                 f"SET LOCAL lock_timeout = {limit_ms:d}",
-                self._insert(row, "NULL"),
-                self._found(row),
+                self._insert_sql(row, "NULL"),
+                self._status_sql(row),
                 AWAIT_STANDBYS,
             )
         )
 
-    def _insert(self, row: BarrierRow, result: str) -> str:
+    def _insert_sql(self, row: BarrierRow, result: str) -> str:
         return (
             f"INSERT INTO {self._table} (run, step, operation, result) "
-            f"SELECT {_key(row)}, {result} WHERE {self._here} ON CONFLICT DO NOTHING"
+            f"SELECT {_key_literal(row)}, {result} WHERE {self._same_database} ON CONFLICT "
+            "DO NOTHING"
         )
 
-    def _found(self, row: BarrierRow) -> str:
+    def _status_sql(self, row: BarrierRow) -> str:
         """Build the query for the operation's `BarrierStatus` and its hex-encoded result."""
         horizon = f"SELECT encode(result, 'hex')::uuid FROM {self._table} WHERE {_HORIZON}"
         return (
-            f"SELECT CASE WHEN NOT ({self._here}) THEN '{Standing.ELSEWHERE}' "
-            f"WHEN {_run(row.run)} < ({horizon}) THEN '{Standing.FORGOTTEN}' "
-            f"WHEN known.xmin = pg_current_xact_id()::xid THEN '{Standing.OURS}' "
-            f"WHEN result IS NULL THEN '{Standing.CLOSED}' ELSE '{Standing.HAPPENED}' END, "
+            f"SELECT CASE WHEN NOT ({self._same_database}) THEN '{BarrierStatus.WRONG_DATABASE}' "
+            f"WHEN {_run_literal(row.run)} < ({horizon}) THEN '{BarrierStatus.PURGED}' "
+            f"WHEN known.xmin = pg_current_xact_id()::xid THEN '{BarrierStatus.INSERTED}' "
+            f"WHEN result IS NULL THEN '{BarrierStatus.CLOSED}' ELSE "
+            f"'{BarrierStatus.COMPLETED}' END, "
             "encode(result, 'hex') "
             f"FROM (VALUES (1)) AS one LEFT JOIN {self._table} AS known "
-            f"ON (run, step, operation) = ({_key(row)})"
+            f"ON (run, step, operation) = ({_key_literal(row)})"
         )
 
-    def keep(self, row: BarrierRow, marker: str, result: bytes) -> str:
+    def store_result_sql(self, row: BarrierRow, marker: str, result: bytes) -> str:
         """Build the UPDATE that stores the result; it matches no row if the marker is gone."""
         return (
             f"UPDATE {self._table} SET result = decode('{result.hex()}', 'hex') "
-            f"WHERE (run, step, operation) = ({_key(row)}) "
+            f"WHERE (run, step, operation) = ({_key_literal(row)}) "
             f"AND current_setting('syncpoint.barrier', true) = '{marker}' "
             # So that a cancelled wait of the commit is reported, whatever the step has set.
             "RETURNING set_config('client_min_messages', 'notice', true), "
@@ -134,31 +136,32 @@ class Place:
             "THEN set_config('synchronous_commit', 'on', true) END"
         )
 
-    def raise_horizon(self, to: RunId) -> str:
+    def raise_horizon_sql(self, to: RunId) -> str:
         return (
             f"INSERT INTO {self._table} AS known "
-            f"VALUES ('{_NO_RUN}', '', '', decode(replace({quoted(to)}, '-', ''), 'hex')) "
+            f"VALUES ('{_NO_RUN}', '', '', decode(replace({text_literal(to)}, '-', ''), 'hex')) "
             "ON CONFLICT (run, step, operation) DO UPDATE SET result = excluded.result "
             "WHERE known.result < excluded.result"
         )
 
-    def delete(self, before: RunId, limit: int) -> str:
+    def delete_sql(self, before: RunId, limit: int) -> str:
         """Build the DELETE of old rows. The horizon must have been raised first."""
         return (
             f"DELETE FROM {self._table} WHERE (run, step, operation) IN "
             f"(SELECT run, step, operation FROM {self._table} "
-            f"WHERE run > '{_NO_RUN}' AND run < {_run(before)} ORDER BY run LIMIT {limit:d})"
+            f"WHERE run > '{_NO_RUN}' AND run < {_run_literal(before)} ORDER BY run LIMIT "
+            f"{limit:d})"
         )
 
 
-def quoted(text: str) -> str:
+def text_literal(text: str) -> str:
     """Return a SQL literal that is independent of the session's settings and encoding."""
     return f"convert_from(decode('{text.encode().hex()}', 'hex'), 'UTF8')"
 
 
-def _run(run: RunId) -> str:
-    return f"{quoted(run)}::uuid"
+def _run_literal(run: RunId) -> str:
+    return f"{text_literal(run)}::uuid"
 
 
-def _key(row: BarrierRow) -> str:
-    return f"{_run(row.run)}, {quoted(row.step)}, {quoted(row.operation)}"
+def _key_literal(row: BarrierRow) -> str:
+    return f"{_run_literal(row.run)}, {text_literal(row.step)}, {text_literal(row.operation)}"

@@ -17,134 +17,151 @@ from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.transaction.decorator import causes
+from syncpoint.coordinator.transaction.decorator import walk_causes
 from syncpoint.participants.postgres import barrier_table
-from syncpoint.participants.postgres.barrier_block import Block, forgotten
-from syncpoint.participants.postgres.barrier_table import TABLE, Place, Standing
-from syncpoint.participants.postgres.leased import may_pass
-from syncpoint.participants.postgres.onlooker import onlooker
+from syncpoint.participants.postgres.barrier_block import BarrierTransaction, purged_run_error
+from syncpoint.participants.postgres.barrier_table import TABLE, BarrierStatus, BarrierTable
+from syncpoint.participants.postgres.leased import is_transient
+from syncpoint.participants.postgres.onlooker import open_read_only
 from syncpoint.participants.postgres.replication import UNCONFIRMED
-from syncpoint.participants.postgres.replies import DatabaseUnavailable, Reply, is_configuration
-from syncpoint.participants.postgres.sources import Source
+from syncpoint.participants.postgres.replies import (
+    DatabaseUnavailable,
+    PostgresReply,
+    is_configuration_error,
+)
+from syncpoint.participants.postgres.sources import ConnectionFactory
 
 if TYPE_CHECKING:
-    from syncpoint.participants.postgres.opened import OpenedPostgreSQL
+    from syncpoint.participants.postgres.opened import PostgresResourceManager
 
-CLOSE_SECONDS_MAX = 1.0
+CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""
 
-CHECK_SECONDS_MAX = 20.0
+CHECK_TIMEOUT = 20.0
 
 UNDEFINED_TABLE = "42P01"
 
 
 class PostgreSQLBarriers:
-    """Implementation of the `Barriers` interface for one PostgreSQL participant."""
+    """Implementation of the `BarrierStore` interface for one PostgreSQL participant."""
 
     def __init__(
-        self, name: str, factory: Source, get_manager: Callable[[], OpenedPostgreSQL]
+        self,
+        name: str,
+        factory: ConnectionFactory,
+        get_manager: Callable[[], PostgresResourceManager],
     ) -> None:
         self._name = name
-        self._source = factory
-        self._opened = get_manager
-        self._place: tuple[OpenedPostgreSQL, Place] | None = None
+        self._factory = factory
+        self._get_manager = get_manager
+        self._cached_table: tuple[PostgresResourceManager, BarrierTable] | None = None
 
-    async def barrier(self, row: BarrierRow, *, timeout: float) -> Callable[[Any], Block]:
+    async def barrier(
+        self, row: BarrierRow, *, timeout: float
+    ) -> Callable[[Any], BarrierTransaction]:
         """Return a factory of barrier transactions on psycopg or SQLAlchemy connections."""
-        table = await self._found()
-        return partial(Block, self._name, table, row, time.monotonic() + timeout)
+        table = await self._get_table()
+        return partial(BarrierTransaction, self._name, table, row, time.monotonic() + timeout)
 
     async def close(self, row: BarrierRow) -> bytes | None:
         """Prevent an operation from starting; return its result if it has already run."""
-        table = await self._found()
-        reply = await self._ask(table.close(row, int(CLOSE_SECONDS_MAX * 1000)))
+        table = await self._get_table()
+        reply = await self._execute(table.close_sql(row, int(CLOSE_TIMEOUT * 1000)))
         if reply.replication_unconfirmed:
             raise DatabaseUnavailable(f"the barrier of {self._name} is {UNCONFIRMED}")
         ((status, result),) = reply.rows
         match status:
-            case Standing.OURS | Standing.CLOSED:
+            case BarrierStatus.INSERTED | BarrierStatus.CLOSED:
                 return None
-            case Standing.HAPPENED:
+            case BarrierStatus.COMPLETED:
                 return bytes.fromhex(result or "")
-            case Standing.FORGOTTEN:
-                raise forgotten(self._name, row)
+            case BarrierStatus.PURGED:
+                raise purged_run_error(self._name, row)
         raise ProtocolError(f"{self._name} is a different database than when it was opened")
 
     def is_outage(self, error: BaseException) -> bool:
         """Return True if the error or one of its causes is a transient psycopg error."""
-        return any(isinstance(cause, psycopg.Error) and may_pass(cause) for cause in causes(error))
+        return any(
+            isinstance(cause, psycopg.Error) and is_transient(cause) for cause in walk_causes(error)
+        )
 
     async def forget(self, before: RunId, limit: int) -> int:
         """Raise the horizon and delete up to `limit` older rows; return the number deleted."""
-        if await self._find() is None:
+        if await self._find_table_name() is None:
             return 0
-        table = await self._found()
-        await self._ask(table.raise_horizon(before))
-        reply = await self._ask(table.delete(before, limit))
+        table = await self._get_table()
+        await self._execute(table.raise_horizon_sql(before))
+        reply = await self._execute(table.delete_sql(before, limit))
         return int(reply.tag.removeprefix("DELETE "))
 
     async def check(self) -> Finding | None:
         """Report whether the barrier table exists; return None if the server cannot be queried."""
         try:
-            async with asyncio.timeout(CHECK_SECONDS_MAX), onlooker(self._source) as reader:
-                rows = await reader.ask(barrier_table.FIND, dict[str, str])
+            async with asyncio.timeout(CHECK_TIMEOUT), open_read_only(self._factory) as reader:
+                rows = await reader.fetch(barrier_table.FIND, dict[str, str])
         except (psycopg.Error, DatabaseUnavailable, ConfigurationError, TimeoutError):
             return None
         if rows:
             return Finding("barriers", Level.OK, f"table {TABLE} exists, for saga steps")
-        problem, _, fix = self._missing().partition(". Fix: ")
+        problem, _, fix = self._missing_table_message().partition(". Fix: ")
         return Finding("barriers", Level.MUST_CHANGE, f"{problem}, and saga steps need it", fix)
 
     async def create(self) -> bool:
         """Create the table; return False if it already exists."""
-        if await self._find():
+        if await self._find_table_name():
             return False
         try:
-            await self._ask(barrier_table.CREATE)
+            await self._execute(barrier_table.CREATE)
         except DatabaseUnavailable:
-            if await self._find():  # IF NOT EXISTS fails when it races with another CREATE
+            if (
+                await self._find_table_name()
+            ):  # IF NOT EXISTS fails when it races with another CREATE
                 return False
             raise
         return True
 
-    async def _find(self) -> str | None:
+    async def _find_table_name(self) -> str | None:
         """Return the table's schema-qualified name, or None if it does not exist."""
-        reply = await self._ask(barrier_table.FIND)
+        reply = await self._execute(barrier_table.FIND)
         return reply.rows[0][0] if reply.rows else None
 
-    async def _found(self) -> Place:
+    async def _get_table(self) -> BarrierTable:
         """Return the barrier table, cached while the participant is open.
 
         If the server has a clone it is not cached, because only the current incarnation
         distinguishes the two.
         """
-        manager = self._opened()
-        if self._place is not None and self._place[0] is manager and not manager.copies:
-            return self._place[1]
-        name = await self._find()
+        manager = self._get_manager()
+        if (
+            self._cached_table is not None
+            and self._cached_table[0] is manager
+            and not manager.clones
+        ):
+            return self._cached_table[1]
+        name = await self._find_table_name()
         if name is None:
-            raise ConfigurationError(self._missing())
-        incarnation = await manager.life() if manager.copies else 0
-        table = Place(
-            name, manager.greeting.database, manager.greeting.system_identifier, incarnation
+            raise ConfigurationError(self._missing_table_message())
+        incarnation = await manager.fetch_incarnation() if manager.clones else 0
+        table = BarrierTable(
+            name, manager.server_info.database, manager.server_info.system_identifier, incarnation
         )
-        self._place = manager, table
+        self._cached_table = manager, table
         return table
 
-    def _missing(self) -> str:
+    def _missing_table_message(self) -> str:
         return (
             f"{self._name} has no table {TABLE}. Fix: create it with `syncpoint barrier create "
             f"{self._name}`"
         )
 
-    async def _ask(self, statement: str) -> Reply:
-        reply = await self._opened().finisher.ask(statement.encode())
+    async def _execute(self, statement: str) -> PostgresReply:
+        reply = await self._get_manager().completer.execute(statement.encode())
         if reply.succeeded:
             return reply
         if reply.sqlstate == UNDEFINED_TABLE:
-            self._place = None
-            raise ConfigurationError(self._missing())
-        if is_configuration(reply.sqlstate):
+            self._cached_table = None
+            raise ConfigurationError(self._missing_table_message())
+        if is_configuration_error(reply.sqlstate):
             raise ConfigurationError(
                 f"{self._name}: {reply}. Fix: have an administrator run what `syncpoint barrier "
                 f"create {self._name} --print` prints"

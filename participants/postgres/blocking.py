@@ -13,12 +13,16 @@ import psycopg
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.participants.postgres.fenced import fenced_blocking
-from syncpoint.participants.postgres.guest import Guest, blocking_driver_of, refused
+from syncpoint.participants.postgres.guest import (
+    ExternalConnection,
+    enlist_error,
+    unwrap_sync_connection,
+)
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
-    from syncpoint.coordinator.locks.lock import Held
+    from syncpoint.coordinator.locks.lock import LockHandle
     from syncpoint.participants.postgres.participant import PostgreSQL
 
 
@@ -36,7 +40,7 @@ class BlockingPostgreSQL:
     def __repr__(self) -> str:
         return f"{self._participant!r}.blocking"
 
-    def connection(self, *, lock: Held | None = None) -> psycopg.Connection[Any]:
+    def connection(self, *, lock: LockHandle | None = None) -> psycopg.Connection[Any]:
         """Return the current transaction's connection; see `PostgreSQL.connection`.
 
         Args:
@@ -51,9 +55,9 @@ class BlockingPostgreSQL:
             LockLost: The database has seen a later holder of `lock`.
         """
         transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
-        return self._participant._opened().blocking_lease(transaction, lock)
+        return self._participant._require_open().get_sync_connection(transaction, lock)
 
-    def fenced(self, lock: Held) -> AbstractContextManager[psycopg.Connection[Any]]:
+    def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
         """Run a local transaction under a lock; see `PostgreSQL.fenced`.
 
         Args:
@@ -64,7 +68,7 @@ class BlockingPostgreSQL:
         """
         return fenced_blocking(self._participant, lock)
 
-    def session(self, *, lock: Held | None = None) -> Session:
+    def session(self, *, lock: LockHandle | None = None) -> Session:
         """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`.
 
         Args:
@@ -77,9 +81,9 @@ class BlockingPostgreSQL:
             ConfigurationError: SQLAlchemy is not installed.
         """
         transaction = required(f"{self._participant.name}.blocking.session()", blocking=True)
-        return self._participant._opened().blocking_session(transaction, lock)
+        return self._participant._require_open().blocking_session(transaction, lock)
 
-    def enlist(self, made_elsewhere: Any, *, lock: Held | None = None) -> None:
+    def enlist(self, made_elsewhere: Any, *, lock: LockHandle | None = None) -> None:
         """Enlist a caller-owned connection or session; see `PostgreSQL.enlist`.
 
         Args:
@@ -92,21 +96,21 @@ class BlockingPostgreSQL:
             ConfigurationError: The connection has the wrong type, database or role.
         """
         transaction = required(f"{self._participant.name}.blocking.enlist()", blocking=True)
-        manager = self._participant._opened()
+        manager = self._participant._require_open()
         name = self._participant.name
-        with blocking_driver_of(made_elsewhere, transaction) as (raw, owner):
+        with unwrap_sync_connection(made_elsewhere, transaction) as (raw, owner):
             if manager.is_enlisted(transaction, raw):
-                manager.blocking_lease(transaction, lock)
+                manager.get_sync_connection(transaction, lock)
                 return
             if not raw.lock.acquire(blocking=False):
-                raise refused(name, "a statement is running on it", "Wait for it to finish")
-            external = Guest(raw, owner)
+                raise enlist_error(name, "a statement is running on it", "Wait for it to finish")
+            external = ExternalConnection(raw, owner)
             try:
                 transaction.run(manager.enlist(transaction, external))
             except BaseException:
-                external.take_back()  # after an interrupt, the event loop may still be using it
+                external.restore()  # after an interrupt, the event loop may still be using it
                 raise
             finally:
                 raw.lock.release()
-                external.tell_what_was_heard()
-            manager.blocking_lease(transaction, lock)
+                external.deliver_notifications()
+            manager.get_sync_connection(transaction, lock)

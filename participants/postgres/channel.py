@@ -18,7 +18,7 @@ from psycopg.abc import PQGen
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
 
-from syncpoint.coordinator.runtime.alarm import Alarm, alarm_of
+from syncpoint.coordinator.runtime.alarm import DeadlineTimer, get_deadline_timer
 from syncpoint.participants.postgres.exchanges import (
     READ,
     WRITE,
@@ -28,16 +28,16 @@ from syncpoint.participants.postgres.exchanges import (
 )
 
 _T = TypeVar("_T")
-_NOBODYS = Context()
-BUSY_SECONDS_MAX = 0.05
+_EMPTY_CONTEXT = Context()
+MAX_BUSY_SECONDS = 0.05
 """Maximum time for which already buffered responses may monopolize the event loop."""
 
 
-Done = Callable[[Any, BaseException | None], None]
+ExchangeCallback = Callable[[Any, BaseException | None], None]
 """Callback that receives an exchange's result or its exception."""
 
 
-class Channel:
+class SocketChannel:
     """Runner of one session's exchanges, one at a time, bound to the loop of the first.
 
     Call `detach` before other code, such as a thread, polls or closes the socket. Each exchange
@@ -45,14 +45,14 @@ class Channel:
     """
 
     __slots__ = (
-        "_alarm",
         "_context",
         "_done",
         "_exchange",
         "_is_attached",
-        "_line",
         "_loop",
         "_socket",
+        "_timer",
+        "_waiters",
         "pgconn",
     )
 
@@ -63,10 +63,10 @@ class Channel:
         self._socket = -1
         self._exchange: PQGen[Any] | list[PGresult] | None = None
         """A psycopg generator, or the results received so far for a plain query."""
-        self._done: Done | None = None
-        self._context = _NOBODYS
-        self._alarm: Alarm | None = None
-        self._line: list[asyncio.Future[None]] = []
+        self._done: ExchangeCallback | None = None
+        self._context = _EMPTY_CONTEXT
+        self._timer: DeadlineTimer | None = None
+        self._waiters: list[asyncio.Future[None]] = []
 
     async def run(self, exchange: PQGen[_T], seconds: float | None = None) -> _T:
         """Run a new or partly run exchange to completion, for at most `seconds`.
@@ -78,7 +78,7 @@ class Channel:
         loop = asyncio.get_running_loop()
         while self._exchange is not None:
             waiter = loop.create_future()
-            self._line.append(waiter)
+            self._waiters.append(waiter)
             await waiter
         future: asyncio.Future[_T] = loop.create_future()
 
@@ -93,19 +93,19 @@ class Channel:
         try:
             self._begin(loop, exchange, done, seconds)
         except StopIteration as stop:
-            await _let_others_run()
+            await _yield_if_due()
             result: _T = stop.value
             return result
         try:
             return await future
         finally:
             if self._done is done:
-                self._leave_off()
+                self._clear_exchange()
 
     def send(
         self,
         statement: bytes,
-        done: Done,
+        done: ExchangeCallback,
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
@@ -120,7 +120,7 @@ class Channel:
             if self.pgconn.flush():  # the socket buffer is full
                 self._begin(loop, flush_and_fetch(self.pgconn), done, seconds)
             else:
-                self._expect(loop, [], done, seconds)
+                self._await_response(loop, [], done, seconds)
         except Exception as error:
             loop.call_soon(done, None, error)
 
@@ -128,7 +128,7 @@ class Channel:
         self,
         first: tuple[bytes, ...],
         statement: bytes,
-        done: Done,
+        done: ExchangeCallback,
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
@@ -139,13 +139,13 @@ class Channel:
         """
         loop = loop or self._loop or asyncio.get_running_loop()
         try:
-            self._begin(loop, _in_one_message(self.pgconn, *first, statement), done, seconds)
+            self._begin(loop, _run_pipeline(self.pgconn, *first, statement), done, seconds)
         except Exception as error:
             loop.call_soon(done, None, error)
 
     def detach(self) -> None:
         """Unregister the socket until the next exchange, and fail a pending one. Idempotent."""
-        loop, context, done = self._loop, self._context, self._leave_off()
+        loop, context, done = self._loop, self._context, self._clear_exchange()
         if loop is None or loop.is_closed():
             return
         if self._is_attached:
@@ -156,9 +156,9 @@ class Channel:
             error = psycopg.OperationalError("the connection was abandoned")
             loop.call_soon(done, None, error, context=context)
 
-    def give_up(self) -> None:
+    def _on_timeout(self) -> None:
         """Fail the current exchange with `ExchangeTimeout`."""
-        context, done = self._context, self._leave_off()
+        context, done = self._context, self._clear_exchange()
         if done is not None:
             context.run(done, None, ExchangeTimeout("no answer in time"))
 
@@ -166,7 +166,7 @@ class Channel:
         self,
         loop: asyncio.AbstractEventLoop,
         exchange: PQGen[Any],
-        done: Done,
+        done: ExchangeCallback,
         seconds: float | None,
     ) -> None:
         """Advance the exchange until it must wait, writing directly while the socket allows.
@@ -176,69 +176,69 @@ class Channel:
         events: int = next(exchange)
         while events != READ and _is_writable(self.pgconn.socket):
             events = exchange.send(WRITE)
-        self._expect(loop, exchange, done, seconds)
+        self._await_response(loop, exchange, done, seconds)
         if events != READ:
-            Context().run(loop.add_writer, self._socket, self._writable)
+            Context().run(loop.add_writer, self._socket, self._on_writable)
 
-    def _expect(
+    def _await_response(
         self,
         loop: asyncio.AbstractEventLoop,
         exchange: PQGen[Any] | list[PGresult],
-        done: Done,
+        done: ExchangeCallback,
         seconds: float | None,
     ) -> None:
         """Register the exchange to be resumed when the server responds."""
-        timer = self._alarm
+        timer = self._timer
         if timer is None or loop is not self._loop or not self._is_attached:
             timer = self._attach(loop)
         self._exchange, self._done, self._context = exchange, done, copy_context()
         if seconds is not None:
-            timer.set(self, loop.time() + seconds, self.give_up)
+            timer.set(self, loop.time() + seconds, self._on_timeout)
 
-    def _leave_off(self) -> Done | None:
+    def _clear_exchange(self) -> ExchangeCallback | None:
         """Clear the current exchange, wake queued callers and return its callback."""
-        if self._exchange is not None and self._alarm is not None:
-            self._alarm.clear(self)
+        if self._exchange is not None and self._timer is not None:
+            self._timer.clear(self)
         done, self._done, self._exchange = self._done, None, None
-        self._context = _NOBODYS
-        while self._line:
-            waiter = self._line.pop(0)
+        self._context = _EMPTY_CONTEXT
+        while self._waiters:
+            waiter = self._waiters.pop(0)
             if not waiter.done():
                 waiter.set_result(None)
         return done
 
-    def _attach(self, running: asyncio.AbstractEventLoop) -> Alarm:
+    def _attach(self, running: asyncio.AbstractEventLoop) -> DeadlineTimer:
         """Register the socket with the loop and return the loop's shared timer."""
-        if self._alarm is None:
-            self._loop, self._alarm = running, alarm_of(running)
+        if self._timer is None:
+            self._loop, self._timer = running, get_deadline_timer(running)
         if self._loop is not running:
             raise psycopg.InterfaceError("the connection belongs to another event loop")
         self._socket = self.pgconn.socket
         try:
-            Context().run(running.add_reader, self._socket, self._readable)
+            Context().run(running.add_reader, self._socket, self._on_readable)
         except OSError as error:
             raise psycopg.OperationalError("connection socket closed") from error
         self._is_attached = True
-        return self._alarm
+        return self._timer
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         exchange = self._exchange
         if exchange is None:
             # An unsolicited notice or a disconnect; the next exchange handles it.
             self.detach()
         elif isinstance(exchange, list):
-            self._context.run(self._read, exchange)
+            self._context.run(self._read_results, exchange)
         else:
-            self._context.run(self._go_on, exchange, READ)
+            self._context.run(self._resume, exchange, READ)
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
         """Continue a large statement, COPY or pipeline that filled the socket buffer."""
         assert self._loop is not None
         self._loop.remove_writer(self._socket)
         if self._exchange is not None and not isinstance(self._exchange, list):
-            self._context.run(self._go_on, self._exchange, WRITE)
+            self._context.run(self._resume, self._exchange, WRITE)
 
-    def _read(self, results: list[PGresult]) -> None:
+    def _read_results(self, results: list[PGresult]) -> None:
         """Read the results of a plain query. This common case is cheaper without psycopg."""
         pgconn, failure = self.pgconn, None
         try:
@@ -249,20 +249,20 @@ class Channel:
                     break
                 results.append(result)
             else:
-                self._watch_again()
+                self._rearm_reader()
                 return
             deliver_notifications(pgconn)
         except psycopg.Error as error:
             failure = error
-        done = self._leave_off()
+        done = self._clear_exchange()
         if done is not None:
             done(results, failure)
 
-    def _go_on(self, exchange: PQGen[Any], ready: Any) -> None:
+    def _resume(self, exchange: PQGen[Any], ready: Any) -> None:
         try:
             events = exchange.send(ready)
         except BaseException as stop:
-            done = self._leave_off()
+            done = self._clear_exchange()
             if done is None:
                 return
             if isinstance(stop, StopIteration):
@@ -272,18 +272,18 @@ class Channel:
         else:
             assert self._loop is not None
             if events != READ:
-                Context().run(self._loop.add_writer, self._socket, self._writable)
+                Context().run(self._loop.add_writer, self._socket, self._on_writable)
             else:
-                self._watch_again()
+                self._rearm_reader()
 
-    def _watch_again(self) -> None:
+    def _rearm_reader(self) -> None:
         """Register the reader again: uvloop reports a socket reset by the peer only once."""
         if self._loop is not None and not isinstance(self._loop, asyncio.SelectorEventLoop):
             self._loop.remove_reader(self._socket)
-            Context().run(self._loop.add_reader, self._socket, self._readable)
+            Context().run(self._loop.add_reader, self._socket, self._on_readable)
 
 
-def _in_one_message(pgconn: PGconn, *statements: bytes) -> PQGen[list[PGresult]]:
+def _run_pipeline(pgconn: PGconn, *statements: bytes) -> PQGen[list[PGresult]]:
     """Pipeline the statements; in one query string they would share a transaction."""
     pgconn.enter_pipeline_mode()
     for statement in statements:
@@ -303,7 +303,7 @@ def _in_one_message(pgconn: PGconn, *statements: bytes) -> PQGen[list[PGresult]]
     return results
 
 
-_last_pause = 0.0
+_last_yield = 0.0
 
 
 def _is_writable(socket: int) -> bool:
@@ -312,10 +312,10 @@ def _is_writable(socket: int) -> bool:
     return bool(poll.poll(0))
 
 
-async def _let_others_run() -> None:
+async def _yield_if_due() -> None:
     """Yield to the loop periodically; a stream of buffered responses never suspends."""
-    global _last_pause
+    global _last_yield
     now = asyncio.get_running_loop().time()
-    if now - _last_pause >= BUSY_SECONDS_MAX:
-        _last_pause = now
+    if now - _last_yield >= MAX_BUSY_SECONDS:
+        _last_yield = now
         await asyncio.sleep(0)

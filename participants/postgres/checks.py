@@ -10,14 +10,18 @@ import psycopg
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres import poolers
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.location import Location
-from syncpoint.participants.postgres.replies import DatabaseUnavailable, is_full, is_full_pooler
+from syncpoint.participants.postgres.location import PostgresDSN
+from syncpoint.participants.postgres.replies import (
+    DatabaseUnavailable,
+    is_connection_limit,
+    is_pooler_exhausted,
+)
 
-VERSION_MIN = 130000
-SLOTS_ADVISED = 100
+MIN_VERSION = 130000
+RECOMMENDED_SLOTS = 100
 """Equal to PostgreSQL's default `max_connections`, so that no connection waits for a slot."""
 
-_REFUSALS = {
+_LOGIN_ERROR_HINTS = {
     "password authentication failed": "correct the user or the password in the url",
     "no password supplied": "put a password into the url, or use PGPASSFILE",
     "no pg_hba.conf entry": "allow this host, user and database in the server's pg_hba.conf",
@@ -29,13 +33,15 @@ _REFUSALS = {
 }
 
 # The server's message, or libpq's if a password was requested and none is configured.
-_REFUSED = re.compile("(?:FATAL|fe_sendauth): *(.+)")
+_LOGIN_ERROR = re.compile("(?:FATAL|fe_sendauth): *(.+)")
 
-MORE_ROOM = "raise max_connections (or the limit of the role or the database), or lower pool_size"
+CONNECTION_LIMIT_HINT = (
+    "raise max_connections (or the limit of the role or the database), or lower pool_size"
+)
 
 
 async def connect_checked(
-    name: str, dsn: Location, connect: Callable[[], Awaitable[ServerConnection]]
+    name: str, dsn: PostgresDSN, connect: Callable[[], Awaitable[ServerConnection]]
 ) -> ServerConnection:
     """Open the first connection and check that the server supports two-phase commit.
 
@@ -45,12 +51,14 @@ async def connect_checked(
     try:
         session = await connect()
     except psycopg.Error as error:
-        description, fix = refusal(dsn, str(error))
+        description, fix = explain_connect_error(dsn, str(error))
         raise ConfigurationError(f"participant {name!r} {description}. Fix: {fix}") from error
     except DatabaseUnavailable as error:
         raise ConfigurationError(f"participant {name!r} at {dsn}: {error}") from error
-    info = session.greeting
-    problem = unfit(session.pgconn.server_version, info.in_recovery, info.max_prepared_transactions)
+    info = session.server_info
+    problem = find_incompatibility(
+        session.pgconn.server_version, info.in_recovery, info.max_prepared_transactions
+    )
     if problem is not None:
         session.close()
         _, description, fix = problem
@@ -58,30 +66,32 @@ async def connect_checked(
     return session
 
 
-def refusal(dsn: Location, message: str) -> tuple[str, str]:
+def explain_connect_error(dsn: PostgresDSN, message: str) -> tuple[str, str]:
     """Return the description and the fix for a libpq connection error."""
-    text = dsn.for_people(message.removeprefix("connection failed: "))
-    match = _REFUSED.search(text)
+    text = dsn.redact(message.removeprefix("connection failed: "))
+    match = _LOGIN_ERROR.search(text)
     if match is None:
         return f"cannot be reached at {dsn}: {text}", "start the server, or correct the url"
     reason = match[1]
-    if is_full_pooler(reason):
-        fix = poolers.more_room(reason)
-    elif is_full(reason):
-        fix = MORE_ROOM
+    if is_pooler_exhausted(reason):
+        fix = poolers.exhaustion_hint(reason)
+    elif is_connection_limit(reason):
+        fix = CONNECTION_LIMIT_HINT
     else:
         unquoted = reason.partition('"')[0]
-        fixes = (fix for start, fix in _REFUSALS.items() if start in unquoted)
+        fixes = (fix for start, fix in _LOGIN_ERROR_HINTS.items() if start in unquoted)
         fix = next(fixes, "see the log of the server")
     return f"is refused by {dsn}: {reason}", fix
 
 
-def unfit(version: int, in_recovery: bool, slots: int) -> tuple[str, str, str] | None:
+def find_incompatibility(
+    version: int, in_recovery: bool, slots: int
+) -> tuple[str, str, str] | None:
     """Return subject, problem and fix if the server cannot prepare transactions, else None.
 
     `version` is in libpq's format, and `slots` is `max_prepared_transactions`.
     """
-    if version < VERSION_MIN:
+    if version < MIN_VERSION:
         return (
             "version",
             f"PostgreSQL {version // 10000} is too old: 13 or newer is needed",
@@ -97,7 +107,7 @@ def unfit(version: int, in_recovery: bool, slots: int) -> tuple[str, str, str] |
         return (
             "slots",
             "max_prepared_transactions is 0, so that nothing can be prepared",
-            f"ALTER SYSTEM SET max_prepared_transactions = {SLOTS_ADVISED}; then restart the "
+            f"ALTER SYSTEM SET max_prepared_transactions = {RECOMMENDED_SLOTS}; then restart the "
             "server (a reload is not enough), its standbys first",
         )
     return None

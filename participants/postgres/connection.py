@@ -19,7 +19,7 @@ from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, PGnotify, Transa
 from psycopg.pq.abc import PGconn, PGresult
 
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.model import Home
+from syncpoint.coordinator.model import LogLocation
 from syncpoint.participants.postgres import (
     poolers,
     psycopg_compat,
@@ -27,25 +27,25 @@ from syncpoint.participants.postgres import (
     statements,
     tidying,
 )
-from syncpoint.participants.postgres.channel import Channel
+from syncpoint.participants.postgres.channel import SocketChannel
 from syncpoint.participants.postgres.exchanges import ExchangeTimeout
 from syncpoint.participants.postgres.replies import (
     DatabaseUnavailable,
-    Reply,
-    Silence,
+    PostgresReply,
+    ServerUnresponsive,
     is_replication_warning,
 )
 from syncpoint.participants.postgres.setup_recording import start_recording, stop_recording
 from syncpoint.participants.postgres.statement_tracking import StatementCache
-from syncpoint.participants.postgres.statements import Greeting
-from syncpoint.participants.postgres.tidying import Rest, Tidying
+from syncpoint.participants.postgres.statements import PostgresServerInfo
+from syncpoint.participants.postgres.tidying import ResetStep, SessionResetPlan
 
 _T = TypeVar("_T")
 
-ANSWER_SECONDS_MAX = 15.0
+RESPONSE_TIMEOUT = 15.0
 _FAILED = (ExecStatus.FATAL_ERROR, ExecStatus.BAD_RESPONSE)
 _MAY_BE_RUNNING = (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN)
-_ENDS = (b"COMMIT", b"ROLLBACK", b"PREPARE TRANSACTION")
+_TRANSACTION_END_TAGS = (b"COMMIT", b"ROLLBACK", b"PREPARE TRANSACTION")
 _LIST_DEALLOCATIONS = (
     b"SELECT string_agg(format('DEALLOCATE %I', name), '; ') "
     b"FROM pg_catalog.pg_prepared_statements WHERE NOT from_sql"
@@ -64,41 +64,41 @@ class ServerConnection:
 
     __slots__ = (
         "_checks_settings",
-        "_greeting_query",
         "_interrupted",
-        "_keeps_place",
         "_notice_handler",
         "_notify_handler",
+        "_pending_reset",
+        "_pin_next",
         "_preamble",
-        "_rest",
+        "_server_info_query",
         "_unconfirmed",
-        "born",
-        "carries",
         "channel",
-        "closes_itself",
+        "close_deferred",
         "found_dead",
-        "greeting",
-        "has_place",
         "idle_since",
         "is_customized",
-        "is_untidy",
+        "is_pinned",
+        "needs_reset",
         "on_close",
+        "opened_at",
         "pgconn",
         "raw",
         "reports_cancelled_wait",
+        "reset_plan",
+        "server_info",
         "statement_cache",
         "tag",
-        "tidying",
+        "verified_log",
     )
 
-    greeting: Greeting
+    server_info: PostgresServerInfo
 
     def __init__(self, raw: BaseConnection[Any]) -> None:
         self.raw = raw
         self.pgconn: PGconn = raw.pgconn
-        self.channel = Channel(raw.pgconn)
-        self.born = self.idle_since = monotonic()
-        self.carries: Home | None = None
+        self.channel = SocketChannel(raw.pgconn)
+        self.opened_at = self.idle_since = monotonic()
+        self.verified_log: LogLocation | None = None
         """The decision log that default-mode transactions here were verified able to write to."""
         self.statement_cache = StatementCache()
         self.is_customized = True
@@ -108,24 +108,24 @@ class ServerConnection:
         self.on_close: Callable[[bool], None] | None = None
         """Called once, with True if the backend may still be running a statement."""
         self.found_dead = False
-        self.closes_itself = False
+        self.close_deferred = False
         """Abandoned while a task or thread waits on it; that waiter closes it when it wakes."""
-        self.tidying: Tidying | None = None
+        self.reset_plan: SessionResetPlan | None = None
         """How to reset the session; None for a caller-owned one, which is not reset."""
-        self.is_untidy = False
+        self.needs_reset = False
         """True if user code has used the session since its last reset."""
-        self.has_place = False
+        self.is_pinned = False
         """An empty transaction is open, so that a pooler keeps this backend for the next statement.
         """
         self.reports_cancelled_wait = False
         """See `replication.REPORTS_CANCELLED_WAIT`; behind a pooler, of the last statement."""
         self._checks_settings = False
         """`replication.REPORTS_CANCELLED_WAIT` follows the next statement in its message."""
-        self._greeting_query = statements.GREETINGS[0]
-        self._keeps_place = False
+        self._server_info_query = statements.SERVER_INFO_QUERIES[0]
+        self._pin_next = False
         self._preamble: tuple[bytes, ...] = ()
         """Statements that precede the next one in its message."""
-        self._rest: Rest | None = None
+        self._pending_reset: ResetStep | None = None
         self._notice_handler: NoticeHandler | None = None
         self._notify_handler: NotifyHandler | None = None
         self._interrupted = False
@@ -141,21 +141,21 @@ class ServerConnection:
             DatabaseUnavailable: The server does not respond to queries.
         """
         raw = await AsyncConnection.connect(conninfo, autocommit=True)
-        session = await cls.over(raw, None if configure is None else partial(configure, raw))
+        session = await cls.from_raw(raw, None if configure is None else partial(configure, raw))
         session.is_customized = configure is not None
         return session
 
     @classmethod
-    async def over(
+    async def from_raw(
         cls, raw: BaseConnection[Any], configure: Callable[[], Awaitable[None]] | None = None
     ) -> ServerConnection:
         """Wrap and initialize a new autocommit connection; it is closed if this fails."""
         session = cls(raw)
         start_recording(raw)
         try:
-            await session.greet()
-            if session.greeting.synchronous_commit not in statements.REPLICATED:
-                await session._ask_now(statements.REPLICATE_SESSION)
+            await session.identify()
+            if session.server_info.synchronous_commit not in statements.REPLICATED:
+                await session._execute_or_raise(statements.REPLICATE_SESSION)
             session.channel.detach()  # `configure` uses psycopg's own socket handling
             if session.is_pooled:
                 raw.prepare_threshold = None
@@ -164,16 +164,18 @@ class ServerConnection:
             setup_statements = stop_recording(raw)
             session.statement_cache.limits = raw.prepare_threshold, raw.prepared_max
             await session._verify_psycopg()
-            reply = await session._ask_now(replication.REPORTS_CANCELLED_WAIT)
+            reply = await session._execute_or_raise(replication.REPORTS_CANCELLED_WAIT)
             session.reports_cancelled_wait = reply.rows == (("t",),)
-            reply = await session._ask_now(tidying.question(setup_statements, session.is_pooled))
+            reply = await session._execute_or_raise(
+                tidying.baseline_query(setup_statements, session.is_pooled)
+            )
             if not reply.succeeded:
                 raise DatabaseUnavailable(f"could not read the state of the new session: {reply}")
-            session.tidying = Tidying.read(
+            session.reset_plan = SessionResetPlan.from_baseline(
                 reply, raw.pgconn.parameter_status(b"session_authorization")
             )
         except BaseException:
-            session.finish()
+            session.close_socket()
             raise
         return session
 
@@ -185,22 +187,22 @@ class ServerConnection:
 
     async def run(self, exchange: PQGen[_T]) -> _T:
         """Run a psycopg generator; raise `ExchangeTimeout` if the server does not answer."""
-        return await self.channel.run(exchange, ANSWER_SECONDS_MAX)
+        return await self.channel.run(exchange, RESPONSE_TIMEOUT)
 
-    async def deallocate(self, seconds: float = ANSWER_SECONDS_MAX) -> Reply:
+    async def deallocate(self, seconds: float = RESPONSE_TIMEOUT) -> PostgresReply:
         """Drop the statements that psycopg has prepared; on failure the session is not reused.
 
         Statements made with SQL's PREPARE stay, except behind a pooler, which renames psycopg's.
         """
-        reply = await self.ask(
+        reply = await self.execute(
             statements.DEALLOCATE if self.is_pooled else _LIST_DEALLOCATIONS, seconds
         )
         if reply.succeeded and reply.rows and (deallocations := reply.rows[0][0]):
-            reply = await self.ask(deallocations.encode(), seconds)
+            reply = await self.execute(deallocations.encode(), seconds)
         if reply.succeeded:
             self.statement_cache.needs_deallocation = False
         else:
-            self.is_untidy = True
+            self.needs_reset = True
         return reply
 
     async def deallocate_for_owner(self, seconds: float) -> None:
@@ -217,38 +219,38 @@ class ServerConnection:
             except ProgrammingError:
                 pass  # the owner is still in a `transaction()` block; nothing was sent
             except Error:
-                self.is_untidy = True
+                self.needs_reset = True
 
-    async def greet(self) -> None:
+    async def identify(self) -> None:
         """Read `server_info` outside any transaction; raise `DatabaseUnavailable` on failure."""
-        for query in statements.GREETINGS:
-            reply = await self._ask_now(query)
+        for query in statements.SERVER_INFO_QUERIES:
+            reply = await self._execute_or_raise(query)
             if not reply.connected or not reply.sqlstate:
                 break
-        self._greeting_query, self.greeting = query, _read_greeting(reply)
+        self._server_info_query, self.server_info = query, _parse_server_info(reply)
         if self.is_pooled:
-            self.greeting = msgspec.structs.replace(self.greeting, may_change=True)
+            self.server_info = msgspec.structs.replace(self.server_info, may_change=True)
 
-    async def refresh_greeting(self) -> None:
+    async def refresh_server_info(self) -> None:
         """Identify the server that a pooler uses now, also inside a transaction.
 
         Raises:
             DatabaseUnavailable: The server did not identify itself.
         """
-        self.greeting = msgspec.structs.replace(
-            _read_greeting(await self._ask_now(self._greeting_query)),
-            synchronous_commit=self.greeting.synchronous_commit,  # not the transaction's
+        self.server_info = msgspec.structs.replace(
+            _parse_server_info(await self._execute_or_raise(self._server_info_query)),
+            synchronous_commit=self.server_info.synchronous_commit,  # not the transaction's
             may_change=True,
         )
 
-    async def commit_prepared(self, statement: bytes) -> Reply:
+    async def commit_prepared(self, statement: bytes) -> PostgresReply:
         """Send COMMIT PREPARED, and update `reports_cancelled_wait` in the same round trip."""
         if not self.is_pooled:
             self.check_settings_after_next()
-            return await self.ask(statement)
-        begin = () if self.has_place else (statements.KEEP_PLACE,)
+            return await self.execute(statement)
+        begin = () if self.is_pinned else (statements.PIN_BACKEND,)
         self._preamble = (*begin, replication.REPORTS_CANCELLED_WAIT, statements.COMMIT)
-        reply = await self.ask(statement)
+        reply = await self.execute(statement)
         self.reports_cancelled_wait = reply.rows == (("t",),)
         return reply
 
@@ -259,43 +261,47 @@ class ServerConnection:
         """
         self._checks_settings = True
 
-    def hear(self, notices: NoticeHandler | None, notifications: NotifyHandler | None) -> None:
+    def set_handlers(
+        self, notices: NoticeHandler | None, notifications: NotifyHandler | None
+    ) -> None:
         """Set handlers for notices and notifications that arrive with protocol replies."""
         self._notice_handler, self._notify_handler = notices, notifications
 
-    async def _ask_now(self, statement: bytes) -> Reply:
-        reply = await self.ask(statement, ANSWER_SECONDS_MAX)
+    async def _execute_or_raise(self, statement: bytes) -> PostgresReply:
+        reply = await self.execute(statement, RESPONSE_TIMEOUT)
         if self._interrupted:
-            raise Silence(f"the server accepts connections but does not answer{poolers.PERHAPS}")
+            raise ServerUnresponsive(
+                f"the server accepts connections but does not answer{poolers.UNRESPONSIVE_HINT}"
+            )
         return reply
 
-    async def ask(
+    async def execute(
         self,
         statement: bytes,
-        seconds: float = ANSWER_SECONDS_MAX,
+        seconds: float = RESPONSE_TIMEOUT,
         *,
-        keeps_place: bool = False,
-    ) -> Reply:
+        pin: bool = False,
+    ) -> PostgresReply:
         """Send a protocol statement and wait up to `seconds` for its reply.
 
         After a timeout or a cancellation the connection is unusable. With `pin`, a successful
         statement leaves the connection pinned; see `is_pinned`.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[Reply] = loop.create_future()
+        future: asyncio.Future[PostgresReply] = loop.create_future()
 
-        def on_reply(reply: Reply) -> None:
+        def on_reply(reply: PostgresReply) -> None:
             if not future.done():
                 future.set_result(reply)
 
-        self._keeps_place = keeps_place
+        self._pin_next = pin
         self.send(statement, on_reply, seconds, loop)
         return await future
 
     def send(
         self,
         statement: bytes,
-        on_reply: Callable[[Reply], None],
+        on_reply: Callable[[PostgresReply], None],
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
@@ -304,16 +310,20 @@ class ServerConnection:
         `loop` is the running loop, by default the session's own. If the statement ends the
         transaction of a session that needs a reset, the reset is appended to it.
         """
-        if self.is_untidy and self.tidying is not None and statements.ends(statement):
+        if (
+            self.needs_reset
+            and self.reset_plan is not None
+            and statements.ends_transaction(statement)
+        ):
             is_new = self.statement_cache.needs_thorough_reset
-            self._rest = self.tidying.rest_of(statement, has_new_texts=is_new)
-            statement = statement + b"; " + self._rest.statement
-        if self._keeps_place:
-            statement += b"; " + statements.KEEP_PLACE
+            self._pending_reset = self.reset_plan.step_after(statement, has_new_texts=is_new)
+            statement = statement + b"; " + self._pending_reset.statement
+        if self._pin_next:
+            statement += b"; " + statements.PIN_BACKEND
         self._interrupted, self._unconfirmed = True, False
-        self.pgconn.notice_handler = self._notice
+        self.pgconn.notice_handler = self._on_notice
         self.pgconn.notify_handler = self._notify_handler
-        was_pinned, self.has_place = self.has_place, False
+        was_pinned, self.is_pinned = self.is_pinned, False
         send = self.channel.send
         preamble, self._preamble = self._preamble, ()
         if preamble or (was_pinned and statement != statements.COMMIT):
@@ -322,19 +332,19 @@ class ServerConnection:
         if self._checks_settings:
             send = partial(self.channel.send_after, (statement,))
             statement = replication.REPORTS_CANCELLED_WAIT
-        send(statement, partial(self._ended, on_reply, seconds), seconds, loop)
+        send(statement, partial(self._on_results, on_reply, seconds), seconds, loop)
 
-    def _notice(self, notice: PGresult) -> None:
+    def _on_notice(self, notice: PGresult) -> None:
         self._unconfirmed |= is_replication_warning(
-            _field(notice, DiagnosticField.SQLSTATE),
-            _field(notice, DiagnosticField.SOURCE_FILE),
+            _error_field(notice, DiagnosticField.SQLSTATE),
+            _error_field(notice, DiagnosticField.SOURCE_FILE),
         )
         if self._notice_handler is not None:
             self._notice_handler(notice)
 
-    def _ended(
+    def _on_results(
         self,
-        on_reply: Callable[[Reply], None],
+        on_reply: Callable[[PostgresReply], None],
         seconds: float,
         results: list[PGresult] | None,
         error: BaseException | None,
@@ -345,52 +355,56 @@ class ServerConnection:
             self._checks_settings = False
             results, check = results[:1], results[1:]
             if results and results[0].status not in _FAILED:
-                self.reports_cancelled_wait &= bool(check) and _rows(check[0]) == (("t",),)
-        if self._keeps_place:
-            self._keeps_place = False
-            if results and results[-1].command_status == statements.KEEP_PLACE:
-                results, self.has_place = results[:-1], True
+                self.reports_cancelled_wait &= bool(check) and _decode_rows(check[0]) == (("t",),)
+        if self._pin_next:
+            self._pin_next = False
+            if results and results[-1].command_status == statements.PIN_BACKEND:
+                results, self.is_pinned = results[:-1], True
         if error is None:
-            reply = _read(self.pgconn, self._without_tidying(results), self._unconfirmed)
+            reply = _build_reply(self.pgconn, self._strip_reset_results(results), self._unconfirmed)
         elif isinstance(error, ExchangeTimeout):
-            on_reply(Reply(message=f"no answer within {seconds:.3g} s", connected=False))
+            on_reply(PostgresReply(message=f"no answer within {seconds:.3g} s", connected=False))
             return
         else:
-            reply = Reply(message=one_line(error), connected=False)
+            reply = PostgresReply(message=one_line(error), connected=False)
         self._interrupted = False
         self.found_dead = not reply.connected
         on_reply(reply)
 
-    def _without_tidying(self, results: list[PGresult]) -> list[PGresult]:
+    def _strip_reset_results(self, results: list[PGresult]) -> list[PGresult]:
         """Verify the results of an appended reset, and return the results that precede them."""
-        reset, self._rest = self._rest, None
+        reset, self._pending_reset = self._pending_reset, None
         if reset is None:
             return results
-        ends = (index for index, result in enumerate(results, 1) if result.command_status in _ENDS)
+        ends = (
+            index
+            for index, result in enumerate(results, 1)
+            if result.command_status in _TRANSACTION_END_TAGS
+        )
         end = next(ends, len(results))
         if len(results) > end and results[-1].status not in _FAILED:
             role = self.pgconn.parameter_status(b"session_authorization")
-            (had_temporary, *values), *_ = _rows(results[-1]) or (("f",),)
-            if reset.is_answered(role, values):
-                self.is_untidy = False
+            (had_temporary, *values), *_ = _decode_rows(results[-1]) or (("f",),)
+            if reset.matches(role, values):
+                self.needs_reset = False
                 self.statement_cache.confirm_reset(self.raw)
             if had_temporary == "t":  # prepared statements may depend on dropped tables
                 self.statement_cache.forget(self.raw)
         return results[:end]
 
-    def will_tidy_briefly(self) -> bool:
+    def can_reset_briefly(self) -> bool:
         """Return True if the next PREPARE needs only the brief reset, given that it unlocks."""
-        if not self.is_untidy or self.tidying is None or self.tidying.brief is None:
+        if not self.needs_reset or self.reset_plan is None or self.reset_plan.brief is None:
             return False
         return not self.statement_cache.needs_thorough_reset
 
     @property
     def is_pooled(self) -> bool:
         """True behind a pooler such as PgBouncer, where the backend may change per transaction."""
-        return self.greeting.process_id != self.pgconn.backend_pid
+        return self.server_info.process_id != self.pgconn.backend_pid
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """True if a response is outstanding, for example after a timeout."""
         return self._interrupted
 
@@ -398,7 +412,9 @@ class ServerConnection:
     def is_connected(self) -> bool:
         """True if the connection is believed to be open and no response is outstanding."""
         return (
-            not self._interrupted and not self.closes_itself and self.pgconn.status == ConnStatus.OK
+            not self._interrupted
+            and not self.close_deferred
+            and self.pgconn.status == ConnStatus.OK
         )
 
     @property
@@ -407,16 +423,16 @@ class ServerConnection:
         return (  # a lost connection has the status UNKNOWN
             self.pgconn.transaction_status == TransactionStatus.IDLE
             and not self._interrupted
-            and not self.closes_itself
-            and not self.is_untidy
+            and not self.close_deferred
+            and not self.needs_reset
         )
 
     def close(self) -> None:
         """Close the session immediately; the server rolls back unprepared work."""
-        if not self.closes_itself:
-            self.finish()
+        if not self.close_deferred:
+            self.close_socket()
 
-    def finish(self) -> None:
+    def close_socket(self) -> None:
         """Close the socket, even if closing was deferred to a waiter."""
         self.channel.detach()
         on_close, self.on_close = self.on_close, None
@@ -425,23 +441,23 @@ class ServerConnection:
         self.pgconn.finish()
 
 
-def _read_greeting(reply: Reply) -> Greeting:
+def _parse_server_info(reply: PostgresReply) -> PostgresServerInfo:
     if not reply.succeeded or not reply.rows:
         raise DatabaseUnavailable(f"the server did not report its identity: {reply}")
-    return Greeting.read(reply)
+    return PostgresServerInfo.from_reply(reply)
 
 
-def _read(pgconn: PGconn, results: Sequence[PGresult], unconfirmed: bool) -> Reply:
+def _build_reply(pgconn: PGconn, results: Sequence[PGresult], unconfirmed: bool) -> PostgresReply:
     connected = pgconn.status == ConnStatus.OK
     rows: tuple[tuple[str | None, ...], ...] = ()
     for result in results:
         if result.status in _FAILED:
-            return _failure(result, connected)
+            return _build_error_reply(result, connected)
         if not rows and result.ntuples:
-            rows = _rows(result)
+            rows = _decode_rows(result)
     if not results:
-        return Reply(message="the server sent an empty response", connected=False)
-    return Reply(
+        return PostgresReply(message="the server sent an empty response", connected=False)
+    return PostgresReply(
         tag=(results[-1].command_status or b"").decode(),
         rows=rows,
         connected=connected,
@@ -449,28 +465,28 @@ def _read(pgconn: PGconn, results: Sequence[PGresult], unconfirmed: bool) -> Rep
     )
 
 
-def _failure(result: PGresult, connected: bool) -> Reply:
-    message = _field(result, DiagnosticField.MESSAGE_PRIMARY)
+def _build_error_reply(result: PGresult, connected: bool) -> PostgresReply:
+    message = _error_field(result, DiagnosticField.MESSAGE_PRIMARY)
     for field in (DiagnosticField.MESSAGE_DETAIL, DiagnosticField.MESSAGE_HINT):
-        if detail := _field(result, field):
+        if detail := _error_field(result, field):
             message += f"; {detail}"
     if not message:
         message = result.get_error_message().strip()
-    sqlstate = _field(result, DiagnosticField.SQLSTATE)
+    sqlstate = _error_field(result, DiagnosticField.SQLSTATE)
     if not sqlstate:
         # libpq generated this error itself, as it does when the connection breaks.
         connected = False
-    raised_in = _field(result, DiagnosticField.SOURCE_FUNCTION)
+    raised_in = _error_field(result, DiagnosticField.SOURCE_FUNCTION)
     fields = (DiagnosticField.SCHEMA_NAME, DiagnosticField.TABLE_NAME)
-    table = ".".join(_field(result, name) for name in fields)
-    return Reply("", (), sqlstate, message, connected, raised_in=raised_in, table=table)
+    table = ".".join(_error_field(result, name) for name in fields)
+    return PostgresReply("", (), sqlstate, message, connected, raised_in=raised_in, table=table)
 
 
-def _field(result: PGresult, field: DiagnosticField) -> str:
+def _error_field(result: PGresult, field: DiagnosticField) -> str:
     return (result.error_field(field) or b"").decode("utf-8", "replace")
 
 
-def _rows(result: PGresult) -> tuple[tuple[str | None, ...], ...]:
+def _decode_rows(result: PGresult) -> tuple[tuple[str | None, ...], ...]:
     columns = range(result.nfields)
     rows = []
     for row in range(result.ntuples):

@@ -12,14 +12,16 @@ from collections.abc import Awaitable, Callable, Mapping
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.lives import Lives
+from syncpoint.participants.postgres.lives import IncarnationTracker
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
 
-AskLife = Callable[[], Awaitable[int]]
+FetchIncarnation = Callable[[], Awaitable[int]]
 """Connects to a server and returns its incarnation; connection errors propagate."""
 
 
-async def are_apart(names: str, fetch_one: AskLife, fetch_other: AskLife) -> bool:
+async def are_different_servers(
+    names: str, fetch_one: FetchIncarnation, fetch_other: FetchIncarnation
+) -> bool:
     """Return True if two participants with the same identity are on different servers.
 
     `names` describes both participants in error messages.
@@ -47,13 +49,13 @@ async def are_apart(names: str, fetch_one: AskLife, fetch_other: AskLife) -> boo
     return True
 
 
-def at(incarnation: int, clones: Mapping[str, Lives]) -> str:
+def find_clone(incarnation: int, clones: Mapping[str, IncarnationTracker]) -> str:
     """Return the name of the participant whose server has this incarnation, or ""."""
     return next(
         (
             name
             for name, tracker in clones.items()
-            if incarnation and tracker.present == incarnation
+            if incarnation and tracker.current == incarnation
         ),
         "",
     )

@@ -27,26 +27,26 @@ from urllib.parse import quote
 
 from syncpoint.coordinator.embedded.server import (
     LOG_TAIL_BYTES,
-    Household,
-    OneServer,
+    ProcessGroup,
+    ServerProcess,
     Startable,
     free_ports,
 )
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres.programs import (
-    find_programs,
-    major_of,
-    server_can_reach,
+    find_binaries,
+    read_major_version,
+    server_can_access,
     server_user,
 )
 
-START_SECONDS_MAX = 60.0
-STOP_SECONDS_MAX = 30.0
+START_TIMEOUT = 60.0
+STOP_TIMEOUT = 30.0
 _POLL_SECONDS = 0.01
 _STOP_SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
-class EmbeddedServer(OneServer, Startable):
+class EmbeddedServer(ServerProcess, Startable):
     """An embedded PostgreSQL server.
 
     Its methods block; from asyncio, call them with `asyncio.to_thread`. The data and the port
@@ -72,9 +72,9 @@ class EmbeddedServer(OneServer, Startable):
         }
         self.password = secrets.token_hex(16)
         self.major = major
-        self._programs: Path | None = None
-        self._end_of_all = -1
-        self._home: Household | None = None
+        self._bin_dir: Path | None = None
+        self._exit_pipe = -1
+        self._home: ProcessGroup | None = None
 
     def start(self) -> Self:
         """Start the server, creating its data directory if needed, and wait until it is ready.
@@ -91,7 +91,7 @@ class EmbeddedServer(OneServer, Startable):
         if self._home is None:
             self._create()
         port_is_fixed = self.port != 0
-        deadline = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + START_TIMEOUT
         while True:
             if not port_is_fixed:
                 (self.port,) = free_ports(1)
@@ -154,33 +154,33 @@ class EmbeddedServer(OneServer, Startable):
         return f"<EmbeddedServer {self.address} {state}>"
 
     @property
-    def _folder(self) -> Path:
+    def _directory(self) -> Path:
         if self._home is None:
             raise FileNotFoundError("the server was never created")
-        return self._home.folder
+        return self._home.directory
 
     @property
     def _data(self) -> Path:
-        return self._folder / "data"
+        return self._directory / "data"
 
     def _create(self) -> None:
         """Locate the binaries, create the directory with its watchdog, and initialize the data."""
-        self._programs = find_programs(self.major)
-        base = _directory_for_server()
-        self._home = Household("postgresql", base, ending="QUIT", user=server_user())
+        self._bin_dir = find_binaries(self.major)
+        base = _create_server_directory()
+        self._home = ProcessGroup("postgresql", base, stop_signal="QUIT", user=server_user())
         (base / "password").write_text(self.password)
         (base / "log").touch()
-        give_to_server(base, base / "password", base / "log")
-        self._make_data()
+        chown_to_server_user(base, base / "password", base / "log")
+        self._init_data_directory()
 
-    def _make_data(self) -> None:
+    def _init_data_directory(self) -> None:
         """Run initdb. A subclass may restore a backup instead."""
-        assert self._programs is not None
+        assert self._bin_dir is not None
         # The password is random, so key stretching adds nothing. Before version 16 it is fixed.
-        scram_options = ("-cscram_iterations=1",) if major_of(self._programs) >= 16 else ()
+        scram_options = ("-cscram_iterations=1",) if read_major_version(self._bin_dir) >= 16 else ()
         self._run(
             "initdb", f"--pgdata={self._data}", "--username=postgres", "--auth=scram-sha-256",
-            f"--pwfile={self._folder / 'password'}", "--encoding=UTF8", "--locale=C", "--no-sync",
+            f"--pwfile={self._directory / 'password'}", "--encoding=UTF8", "--locale=C", "--no-sync",
             *scram_options,
         )  # fmt: skip
         with (self._data / "postgresql.conf").open("a", encoding="utf-8") as file:
@@ -190,11 +190,11 @@ class EmbeddedServer(OneServer, Startable):
 
     def _run(self, program: str, *arguments: str) -> None:
         """Run a PostgreSQL program as the server's user and wait for it."""
-        assert self._programs is not None
+        assert self._bin_dir is not None
         finished = subprocess.run(
-            [self._programs / program, *arguments],
+            [self._bin_dir / program, *arguments],
             capture_output=True,
-            cwd=self._folder,
+            cwd=self._directory,
             env=_environment(),
             user=server_user(),
             group=_server_group(),
@@ -207,19 +207,19 @@ class EmbeddedServer(OneServer, Startable):
 
     def _launch(self, deadline: float) -> bool:
         """Start the server process; return True once it is ready, or False on failure."""
-        assert self._programs is not None
+        assert self._bin_dir is not None
         # Every server process inherits the write end, so EOF means that all have exited.
         exit_pipe, inherited = os.pipe()
-        with (self._folder / "log").open("wb") as log:
+        with (self._directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 [
-                    self._programs / "postgres", "-D", self._data, "-p", str(self.port),
+                    self._bin_dir / "postgres", "-D", self._data, "-p", str(self.port),
                     "-c", f"listen_addresses={self.host}", "-c", "unix_socket_directories=",
                 ],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=self._folder,
+                cwd=self._directory,
                 env=_environment(),
                 start_new_session=True,
                 pass_fds=(inherited,),
@@ -228,9 +228,9 @@ class EmbeddedServer(OneServer, Startable):
                 extra_groups=_no_groups(),
             )  # fmt: skip
         os.close(inherited)
-        self._end_of_all = exit_pipe
+        self._exit_pipe = exit_pipe
         assert self._home is not None
-        self._home.note(self._process.pid, alive=True)
+        self._home.track(self._process.pid, alive=True)
         while not self._is_ready():
             if self._process.poll() is not None:
                 self._reap()
@@ -257,7 +257,7 @@ class EmbeddedServer(OneServer, Startable):
         with suppress(ProcessLookupError):
             self._process.send_signal(number)
         try:
-            self._process.wait(STOP_SECONDS_MAX)
+            self._process.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
         self._reap()
@@ -265,10 +265,10 @@ class EmbeddedServer(OneServer, Startable):
     def _reap(self) -> None:
         assert self._process is not None and self._home is not None
         self._process.wait()
-        select.select([self._end_of_all], [], [], STOP_SECONDS_MAX)
-        os.close(self._end_of_all)
-        self._end_of_all = -1
-        self._home.note(self._process.pid, alive=False)
+        select.select([self._exit_pipe], [], [], STOP_TIMEOUT)
+        os.close(self._exit_pipe)
+        self._exit_pipe = -1
+        self._home.track(self._process.pid, alive=False)
         self._process = None
 
 
@@ -284,7 +284,7 @@ def _no_groups() -> list[int] | None:
     return [] if os.getuid() == 0 else None
 
 
-def give_to_server(*paths: Path) -> None:
+def chown_to_server_user(*paths: Path) -> None:
     """Make the server's user the owner of the files."""
     user, group = server_user(), _server_group()
     if user is not None and group is not None:
@@ -292,14 +292,20 @@ def give_to_server(*paths: Path) -> None:
             os.chown(path, user, group)
 
 
-def _directory_for_server() -> Path:
+def _create_server_directory() -> Path:
     """Create a private temporary directory under a parent that the server's user can access."""
     candidates = [Path(tempfile.gettempdir()), Path("/tmp"), Path("/var/tmp")]
     for parent in candidates:
-        if parent.is_dir() and server_can_reach(parent):
+        if parent.is_dir() and server_can_access(parent):
             return Path(tempfile.mkdtemp(prefix="syncpoint-postgresql-", dir=parent))
     raise ConfigurationError(
         "no temporary directory is accessible to the user `nobody`, as which the embedded "
         "PostgreSQL server runs: set TMPDIR to a world-accessible directory, or do not run this "
         "as root"
     )
+
+
+# Aliases for the names of earlier releases.
+START_SECONDS_MAX = START_TIMEOUT
+STOP_SECONDS_MAX = STOP_TIMEOUT
+give_to_server = chown_to_server_user

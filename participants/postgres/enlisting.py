@@ -7,12 +7,12 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
-from syncpoint.coordinator.transaction.unawaited import HandedOut
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 _T = TypeVar("_T")
 
 
-class Enlisting(Generic[_T]):
+class EnlistmentHandle(Generic[_T]):
     """Awaitable and async context manager for the current transaction's connection or session.
 
     Args:
@@ -21,19 +21,21 @@ class Enlisting(Generic[_T]):
         handed_out: Tracks awaitables that the user has not awaited.
     """
 
-    __slots__ = ("_ask", "_left", "_verb")
+    __slots__ = ("_acquire", "_method", "_unawaited")
 
     def __init__(
-        self, method: str, acquire: Callable[[], Coroutine[Any, Any, Any]], handed_out: HandedOut
+        self, method: str, acquire: Callable[[], Coroutine[Any, Any, Any]], handed_out: AwaitTracker
     ) -> None:
-        self._verb = method
-        self._left = [method]
-        handed_out.other(partial("".join, self._left))  # holds no transaction: avoids a cycle
-        self._ask: Callable[[], Coroutine[Any, Any, _T]] = acquire
+        self._method = method
+        self._unawaited = [method]
+        handed_out.track_other(
+            partial("".join, self._unawaited)
+        )  # holds no transaction: avoids a cycle
+        self._acquire: Callable[[], Coroutine[Any, Any, _T]] = acquire
 
     def __await__(self) -> Generator[Any, Any, _T]:
-        self._left.clear()
-        return self._ask().__await__()
+        self._unawaited.clear()
+        return self._acquire().__await__()
 
     async def __aenter__(self) -> _T:
         return await self
@@ -50,6 +52,6 @@ class Enlisting(Generic[_T]):
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
-                f"{self._verb} was not awaited, so that it has no {name!r}: write "
-                f"`await {self._verb}`"
+                f"{self._method} was not awaited, so that it has no {name!r}: write "
+                f"`await {self._method}`"
             )

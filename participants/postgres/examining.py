@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres import statements, votes
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.leased import Terms
+from syncpoint.participants.postgres.leased import BranchContext
 from syncpoint.participants.postgres.replies import DatabaseUnavailable, is_retryable
-from syncpoint.participants.postgres.statements import Examination
+from syncpoint.participants.postgres.statements import PrecommitState
 
 
-class Examiner:
+class PrecommitChecker:
     """Pre-commit checks for the branches of one participant.
 
     Nothing sent here can commit, so every failure is a definite no and raises `BranchRejected`.
@@ -31,60 +31,60 @@ class Examiner:
         self._has_foreign_tables = False
         """True once a check has found foreign tables in the database."""
 
-    async def examine(
+    async def check(
         self,
         session: ServerConnection,
-        terms: Terms,
+        terms: BranchContext,
         login_role: bytes,
         *,
         is_called: bool,
-        patience: float,
+        timeout: float,
         first: bytes = b"",
-    ) -> Examination:
+    ) -> PrecommitState:
         """Run the SQL `first`, then return the state of the session's open branch.
 
         Afterwards the login role is the current role, and the commit will wait for synchronous
         standbys. `timeout` limits deferred work such as constraint triggers, in seconds.
         """
         if first:
-            await self._do(session, first, patience)
+            await self._execute(session, first, timeout)
         seconds = max(terms.seconds_left, 1.0)
         with_locks = is_called or self._has_foreign_tables
-        state = await self._look(session, closely=with_locks, seconds=seconds)
+        state = await self._query_state(session, with_locks=with_locks, seconds=seconds)
         if state.foreign_servers is None:
             self._has_foreign_tables = True
-            state = await self._look(session, closely=True, seconds=seconds)
+            state = await self._query_state(session, with_locks=True, seconds=seconds)
         if state.marker != str(terms.xid):
-            raise votes.Refused(votes.raw_commit(self._name), votes.RAW_COMMIT)
+            raise votes.BranchRejected(votes.raw_commit_reason(self._name), votes.RAW_COMMIT)
         # Deferred constraints must fail here before foreign servers commit.
-        if not state.login_role or state.writes_elsewhere:
-            await self._do(session, statements.SETTLE + login_role, patience)
+        if not state.login_role or state.has_foreign_writes:
+            await self._execute(session, statements.CHECK_CONSTRAINTS + login_role, timeout)
         if not state.is_same_server:
             try:
                 await self._identify(session)
             except (DatabaseUnavailable, ConfigurationError) as error:
                 retryable = isinstance(error, DatabaseUnavailable)
-                raise votes.Refused(str(error), str(error), retryable=retryable) from error
+                raise votes.BranchRejected(str(error), str(error), retryable=retryable) from error
         if not state.replicated:
-            await session.ask(statements.REPLICATE)
+            await session.execute(statements.REPLICATE)
         return state
 
-    async def _do(self, session: ServerConnection, statement: bytes, timeout: float) -> None:
-        reply = await session.ask(statement, timeout)
+    async def _execute(self, session: ServerConnection, statement: bytes, timeout: float) -> None:
+        reply = await session.execute(statement, timeout)
         if not reply.succeeded:
-            raise votes.Refused(
+            raise votes.BranchRejected(
                 f"{self._name}: {reply}",
                 retryable=not reply.connected or is_retryable(reply.sqlstate),
             )
 
-    async def _look(
-        self, session: ServerConnection, *, closely: bool, seconds: float
-    ) -> Examination:
-        statement = statements.examine(session.greeting, closely=closely)
-        reply = await session.ask(statement, seconds)
+    async def _query_state(
+        self, session: ServerConnection, *, with_locks: bool, seconds: float
+    ) -> PrecommitState:
+        statement = statements.precommit_check(session.server_info, with_locks=with_locks)
+        reply = await session.execute(statement, seconds)
         if not reply.succeeded:
-            raise votes.Refused(
+            raise votes.BranchRejected(
                 f"{self._name} was lost before it prepared: {reply}",
                 retryable=not reply.connected or is_retryable(reply.sqlstate),
             )
-        return Examination.read(reply)
+        return PrecommitState.from_reply(reply)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from syncpoint.coordinator.model import HeldLock
-from syncpoint.participants.postgres.barrier_table import quoted
+from syncpoint.participants.postgres.barrier_table import text_literal
 
 TABLE = "syncpoint_fence"
 
@@ -86,24 +86,29 @@ def fence_statements(
 ) -> list[str]:
     """Return the statements that begin a fenced transaction; each must change a row per lock."""
     # The shared advisory lock shows this transaction's token to the next holder, in pg_locks.
-    calls = [f"pg_try_advisory_xact_lock_shared({_label(lock):d})" for lock in locks]
+    calls = [f"pg_try_advisory_xact_lock_shared({_advisory_key(lock):d})" for lock in locks]
     if tables.needs_idle_timeout and ttl_ms is not None:
         setting = "'idle_in_transaction_session_timeout'"
         limit = f"extract(epoch FROM current_setting({setting})::interval) * 1000"
         calls.append(f"set_config({setting}, least({limit}, {ttl_ms:d})::bigint::text, true)")
     if tables.has_unusable:  # serialize holders that have no table in common
-        calls += [f"pg_advisory_xact_lock({_label(lock) & ~_TOKEN_MASK:d})" for lock in locks]
+        calls += [
+            f"pg_advisory_xact_lock({_advisory_key(lock) & ~_TOKEN_MASK:d})" for lock in locks
+        ]
     first, *others = tables.usable
-    return [arrive(first, locks, calls), *(arrive(table, locks) for table in others)]
+    return [
+        store_tokens_sql(first, locks, calls),
+        *(store_tokens_sql(table, locks) for table in others),
+    ]
 
 
-def arrive(table: str, locks: Sequence[HeldLock], calls: Sequence[str] = ()) -> str:
+def store_tokens_sql(table: str, locks: Sequence[HeldLock], calls: Sequence[str] = ()) -> str:
     """Return the statement that stores each token unless the table has a greater one.
 
     The locks come in the same order in every process, which prevents deadlocks. The SQL function
     `calls` are evaluated before any row is written.
     """
-    rows = "VALUES " + ", ".join(f"({quoted(lock.name)}, {lock.token:d})" for lock in locks)
+    rows = "VALUES " + ", ".join(f"({text_literal(lock.name)}, {lock.token:d})" for lock in locks)
     if calls:
         evaluated = " || ".join(f"{call}::text" for call in calls)
         rows = f"SELECT * FROM ({rows}) AS held WHERE (SELECT {evaluated}) IS NOT NULL"
@@ -113,17 +118,17 @@ def arrive(table: str, locks: Sequence[HeldLock], calls: Sequence[str] = ()) -> 
     )
 
 
-def _label(lock: HeldLock) -> int:
+def _advisory_key(lock: HeldLock) -> int:
     """Return an advisory lock key: 21 bits of the name's hash, followed by the token."""
     return (zlib.crc32(lock.name.encode()) >> 11 << _TOKEN_BITS) | (lock.token & _TOKEN_MASK)
 
 
-def evict_former_holders(locks: Sequence[HeldLock]) -> str:
+def evict_previous_holders_sql(locks: Sequence[HeldLock]) -> str:
     """Return the statement that ends transactions which block these locks with an older token.
 
     It terminates their sessions where the role may, and returns the gids of prepared ones.
     """
-    labels = ", ".join(f"({_label(lock):d}::bigint)" for lock in locks)
+    labels = ", ".join(f"({_advisory_key(lock):d}::bigint)" for lock in locks)
     return f"""
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks),
 labels AS (
@@ -146,7 +151,7 @@ SELECT NULL, pg_terminate_backend(pid) FROM former WHERE pid IS NOT NULL
 """
 
 
-def forget(table: str, before: int, limit: int) -> str:
+def purge_sql(table: str, before: int, limit: int) -> str:
     """Build a DELETE of unlocked rows whose tokens are too old for a smaller one to arrive."""
     return (
         f"DELETE FROM {table} WHERE name IN (SELECT name FROM {table} "

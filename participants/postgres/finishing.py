@@ -19,46 +19,59 @@ from typing import TypeVar
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, one_line
-from syncpoint.coordinator.model import FINISHED, Branch, BranchId, Ending, EndingKind, LogId, Xid
-from syncpoint.coordinator.participant import Send
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.model import (
+    FINISHED,
+    Branch,
+    BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
+    LogId,
+    Xid,
+)
+from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 from syncpoint.coordinator.runtime.logs import log_branch, retry_level
 from syncpoint.participants.postgres import promotion, replication, statements, votes
-from syncpoint.participants.postgres.connection import ANSWER_SECONDS_MAX, ServerConnection
-from syncpoint.participants.postgres.lives import Lives
-from syncpoint.participants.postgres.pool import Pool
+from syncpoint.participants.postgres.connection import RESPONSE_TIMEOUT, ServerConnection
+from syncpoint.participants.postgres.lives import IncarnationTracker
+from syncpoint.participants.postgres.pool import PostgresPool
 from syncpoint.participants.postgres.replies import (
     XID_IN_FUTURE,
     DatabaseUnavailable,
-    Fate,
-    Meaning,
-    Reply,
-    is_configuration,
-    is_refusal,
-    read_fate,
-    read_finish,
+    PostgresReply,
+    ResponseClass,
+    XactStatus,
+    classify_completion,
+    is_configuration_error,
+    is_login_rejected,
+    parse_xact_status,
 )
-from syncpoint.participants.postgres.statements import BranchToken, Greeting, InDoubt, VolatileXid
+from syncpoint.participants.postgres.statements import (
+    InDoubtPrepare,
+    PostgresBranchToken,
+    PostgresServerInfo,
+    VolatileXid,
+)
 
 logger = logging.getLogger("syncpoint.postgres")
 
-ASK_AGAIN_SECONDS_MAX = 2.0
-PLACE_SECONDS_MAX = 10.0
+MAX_BACKOFF = 2.0
+PIN_TIMEOUT = 10.0
 """Seconds after which a branch that still has no decision releases its pinned connection."""
 _T = TypeVar("_T")
-OLDER_COPY = (
+RESTORED_EVIDENCE = (
     "the branch is not in the database any more: since it voted the server was replaced by an "
     "older copy of itself, such as a backup or a disk snapshot, which had not yet assigned xid "
     "{}. Anything committed after the copy was made is missing"
 )
-UNPROVEN = (
+UNPROVEN_EVIDENCE = (
     "the branch is gone and pg_xact_status('{}') is committed, which proves nothing if the server "
     "was restored from a backup: it was started again since the vote, and was first reached after "
     "a later checkpoint. If it was only restarted, the branch is committed"
 )
 
 
-class Finisher:
+class BranchCompleter:
     """Completion and recovery of prepared branches in one database. Safe for concurrent tasks.
 
     Methods raise `DatabaseUnavailable` if the call should be retried soon, and `ConfigurationError`
@@ -69,70 +82,70 @@ class Finisher:
     def __init__(
         self,
         name: str,
-        user_pool: Pool,
-        own_pool: Pool,
+        user_pool: PostgresPool,
+        own_pool: PostgresPool,
         system_identifier: int,
         on_complete: Callable[[BranchId], None],
         accept_server: Callable[[ServerConnection], None] = lambda connection: None,
     ) -> None:
         self._name = name
-        self._borrowed = user_pool
-        self._own = own_pool
-        self._places: dict[BranchId, ServerConnection] = {}
-        self._sent_to: set[ServerConnection] = set()
+        self._user_pool = user_pool
+        self._own_pool = own_pool
+        self._pinned: dict[BranchId, ServerConnection] = {}
+        self._in_flight: set[ServerConnection] = set()
         self._system_identifier = system_identifier
-        self._forget = on_complete
+        self._on_complete = on_complete
         self._accept_server = accept_server
         self._hides_warnings = False
         """True once a session was seen in which COMMIT PREPARED needs a separate confirmation."""
-        self.lives = Lives()
-        self.slots_seen: tuple[int, int] | None = None
+        self.incarnations = IncarnationTracker()
+        self.slot_usage: tuple[int, int] | None = None
         """The server's used and total prepared-transaction slots at the last `recover`."""
 
     def close(self) -> None:
-        self._own.close()
-        for branch in list(self._places):
-            self._leave_place(branch)
-        for connection in self._sent_to:
+        self._own_pool.close()
+        for branch in list(self._pinned):
+            self._unpin(branch)
+        for connection in self._in_flight:
             connection.close()  # its response is no longer awaited
 
     async def wait_closed(self) -> None:
         """Wait, after `close`, until the own pool has no task left on the event loop."""
-        await self._own.wait_closed()
+        await self._own_pool.wait_closed()
 
     @property
-    def places(self) -> int:
+    def pinned_count(self) -> int:
         """Number of connections pinned for prepared branches."""
-        return len(self._places)
+        return len(self._pinned)
 
-    def keep_place(self, branch: BranchId, connection: ServerConnection) -> None:
+    def pin(self, branch: BranchId, connection: ServerConnection) -> None:
         """Reserve a connection of the user pool to complete a branch, up to `PIN_TIMEOUT`."""
-        self._places[branch] = connection
+        self._pinned[branch] = connection
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + PLACE_SECONDS_MAX
-        alarm_of(loop).set(connection, deadline, partial(self._leave_place, branch))
+        deadline = loop.time() + PIN_TIMEOUT
+        get_deadline_timer(loop).set(connection, deadline, partial(self._unpin, branch))
 
-    def _leave_place(self, branch: BranchId) -> None:
-        if (connection := self._places.pop(branch, None)) is not None:
-            self._borrowed.release(connection)
+    def _unpin(self, branch: BranchId) -> None:
+        if (connection := self._pinned.pop(branch, None)) is not None:
+            self._user_pool.release(connection)
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         """Send COMMIT PREPARED. If the branch is missing, look up the status of its xid."""
-        token = BranchToken.decode(branch.token)
+        token = PostgresBranchToken.decode(branch.token)
         if token is not None and not token.xid8:
             return FINISHED  # it wrote nothing, and its session is gone
-        async with self._connection(branch.id) as connection:
+        async with self._checkout(branch.id) as connection:
             self._check_cluster(connection, token)
             if token is not None:
-                self.lives.promised(token)
+                self.incarnations.record_prepared(token)
             reply = await connection.commit_prepared(statements.commit_prepared(branch.xid))
-            response = read_finish(reply, "COMMIT PREPARED")
-            if response is Meaning.GONE:
+            response = classify_completion(reply, "COMMIT PREPARED")
+            if response is ResponseClass.GONE:
                 await self.identify(connection)
-                return await self._gone_after_commit(connection, branch, token)
+                return await self._resolve_missing_on_commit(connection, branch, token)
             self._raise_unless_done(response, reply, branch.xid)
             if reply.replication_unconfirmed:
-                votes.unconfirmed(self._name, branch.xid)
+                votes.log_unconfirmed(self._name, branch.xid)
             # The log forgets finished decisions, and a standby may still have the branch prepared.
             if reply.replication_unconfirmed or not connection.reports_cancelled_wait:
                 await self.confirm_replication(connection)
@@ -141,15 +154,15 @@ class Finisher:
     async def identify(self, connection: ServerConnection) -> None:
         """Refresh the server info of a pooled connection, whose server can change at any time."""
         if connection.is_pooled:
-            await connection.refresh_greeting()
+            await connection.refresh_server_info()
             self._accept_server(connection)
 
     async def confirm_replication(self, connection: ServerConnection) -> None:
         """Wait until the synchronous standbys have all that is visible on the identified server."""
-        reply = await connection.ask(
-            replication.confirm(statements.same_server(connection.greeting))
+        reply = await connection.execute(
+            replication.confirm(statements.same_server(connection.server_info))
         )
-        if is_configuration(reply.sqlstate):
+        if is_configuration_error(reply.sqlstate):
             raise ConfigurationError(
                 f"{self._name} cannot confirm replication: {reply}. Fix: grant the role that right"
             )
@@ -160,67 +173,69 @@ class Finisher:
         if reply.replication_unconfirmed or not reply.rows:
             raise DatabaseUnavailable(f"{self._name}: {replication.UNCONFIRMED}")
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
+    def commit_nowait(self, branch: Branch) -> SendRequest | None:
         """Return a function that sends COMMIT PREPARED on an idle connection, or None.
 
         Its callback receives the outcome, or None if `commit` must investigate. On success this
         process's state for the branch is released.
         """
-        token = BranchToken.decode(branch.token)
+        token = PostgresBranchToken.decode(branch.token)
         if token is None or not token.xid8:
             return None
-        if self._borrowed.is_lent or not self._borrowed.has_idle or self._hides_warnings:
+        if self._user_pool.is_behind_pooler or not self._user_pool.has_idle or self._hides_warnings:
             return None
         if token.system_identifier != self._system_identifier:
             return None
-        self.lives.promised(token)
+        self.incarnations.record_prepared(token)
         return partial(self._send_commit, branch)
 
-    def _send_commit(self, branch: Branch, on_outcome: Callable[[Ending | None], None]) -> None:
-        connection = self._borrowed.acquire_idle()
+    def _send_commit(
+        self, branch: Branch, on_outcome: Callable[[BranchOutcome | None], None]
+    ) -> None:
+        connection = self._user_pool.acquire_idle()
         assert connection is not None, "commit_nowait has just seen an idle connection"
-        self._sent_to.add(connection)
+        self._in_flight.add(connection)
 
-        def on_reply(reply: Reply) -> None:
-            self._sent_to.remove(connection)
-            self._borrowed.release(connection)
+        def on_reply(reply: PostgresReply) -> None:
+            self._in_flight.remove(connection)
+            self._user_pool.release(connection)
             if reply.replication_unconfirmed:
-                votes.unconfirmed(self._name, branch.xid)
+                votes.log_unconfirmed(self._name, branch.xid)
             self._hides_warnings |= not connection.reports_cancelled_wait
             confirmed = connection.reports_cancelled_wait and not reply.replication_unconfirmed
-            if confirmed and read_finish(reply, "COMMIT PREPARED") is Meaning.DONE:
-                self._forget(branch.id)
+            if confirmed and classify_completion(reply, "COMMIT PREPARED") is ResponseClass.DONE:
+                self._on_complete(branch.id)
                 on_outcome(FINISHED)
             else:
                 on_outcome(None)
 
         connection.check_settings_after_next()
-        connection.send(statements.commit_prepared(branch.xid), on_reply, ANSWER_SECONDS_MAX)
+        connection.send(statements.commit_prepared(branch.xid), on_reply, RESPONSE_TIMEOUT)
 
-    async def roll_back(self, branch: Branch, in_doubt: InDoubt | None) -> Ending:
+    async def roll_back(self, branch: Branch, in_doubt: InDoubtPrepare | None) -> BranchOutcome:
         """Send ROLLBACK PREPARED. `in_doubt` is set if the response to PREPARE was lost."""
-        token = BranchToken.decode(branch.token)
-        if token is None and isinstance(in_doubt, BranchToken):
+        token = PostgresBranchToken.decode(branch.token)
+        if token is None and isinstance(in_doubt, PostgresBranchToken):
             token = in_doubt
         if token is not None and not token.xid8:
             return FINISHED
-        async with self._connection(branch.id) as connection:
+        async with self._checkout(branch.id) as connection:
             self._check_cluster(connection, token)
-            if isinstance(in_doubt, Greeting):
-                await self._end_session(connection, branch, in_doubt)
-            reply = await connection.ask(statements.rollback_prepared(branch.xid))
-            response = read_finish(reply, "ROLLBACK PREPARED")
-            if response is Meaning.GONE:
+            if isinstance(in_doubt, PostgresServerInfo):
+                await self._terminate_session(connection, branch, in_doubt)
+            reply = await connection.execute(statements.rollback_prepared(branch.xid))
+            response = classify_completion(reply, "ROLLBACK PREPARED")
+            if response is ResponseClass.GONE:
                 await self.identify(connection)
                 if token is None:
                     return FINISHED
-                return await self._gone_after_rollback(connection, branch, token)
+                return await self._resolve_missing_on_rollback(connection, branch, token)
             self._raise_unless_done(response, reply, branch.xid)
         return FINISHED
 
-    async def insist(
+    async def query_until_known(
         self,
-        token: BranchToken,
+        token: PostgresBranchToken,
         xid: Xid,
         query: Callable[[ServerConnection], Awaitable[_T | None]],
     ) -> _T:
@@ -229,7 +244,7 @@ class Finisher:
         while True:
             attempt += 1
             try:
-                async with self._connection() as connection:
+                async with self._checkout() as connection:
                     await self.identify(connection)
                     self._check_cluster(connection, token)
                     result = await query(connection)
@@ -242,19 +257,19 @@ class Finisher:
                     logger, retry_level(attempt), self._name, xid, "retry", message, **fields
                 )
             await asyncio.sleep(backoff)
-            backoff = min(backoff * 2, ASK_AGAIN_SECONDS_MAX)
+            backoff = min(backoff * 2, MAX_BACKOFF)
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Return the committed branches that the server's current timeline lacks."""
-        async with self._connection() as connection:
+        async with self._checkout() as connection:
             await self.identify(connection)
             return await promotion.find_lost(connection, branches)
 
     async def recover(self, log: LogId) -> Collection[Branch]:
         """List a decision log's prepared branches in this database."""
-        async with self._connection() as connection:
+        async with self._checkout() as connection:
             await self.identify(connection)
-            reply = await connection.ask(statements.recover(log))
+            reply = await connection.execute(statements.recover(log))
             if not reply.succeeded:
                 raise DatabaseUnavailable(
                     f"could not list the prepared branches of {self._name}: {reply}"
@@ -264,87 +279,93 @@ class Finisher:
             raise DatabaseUnavailable(
                 f"{self._name} is currently a standby: only its primary knows the prepared branches"
             )
-        self.slots_seen = int(used or 0), int(total or 0)
+        self.slot_usage = int(used or 0), int(total or 0)
         xids = (Xid.parse(gid or "") for _, gid, _ in rows)
         return [Branch(xid, self._name) for xid in xids if xid is not None and xid.log == log]
 
-    async def ask(self, statement: bytes) -> Reply:
+    async def execute(self, statement: bytes) -> PostgresReply:
         """Run a statement in its own transaction, outside any branch."""
-        async with self._connection() as connection:
-            return await connection.ask(statement)
+        async with self._checkout() as connection:
+            return await connection.execute(statement)
 
-    async def _gone_after_commit(
-        self, connection: ServerConnection, branch: Branch, token: BranchToken | None
-    ) -> Ending:
+    async def _resolve_missing_on_commit(
+        self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken | None
+    ) -> BranchOutcome:
         if token is None:
-            return Ending(
-                EndingKind.HEURISTIC_HAZARD,
+            return BranchOutcome(
+                BranchOutcomeKind.HEURISTIC_HAZARD,
                 "the branch is gone and its xid was never recorded: another client may have "
                 "committed it or rolled it back",
             )
-        status = await self.fate(connection, token)
+        status = await self.fetch_xact_status(connection, token)
         evidence = f"pg_xact_status('{token.xid8}') is {status}"
-        if connection.greeting.timeline != token.timeline:
-            return Ending(
-                EndingKind.HEURISTIC_HAZARD,
+        if connection.server_info.timeline != token.timeline:
+            return BranchOutcome(
+                BranchOutcomeKind.HEURISTIC_HAZARD,
                 f"the branch is gone; {evidence}, which proves nothing: the server was "
                 "promoted from "
-                f"timeline {token.timeline} to {connection.greeting.timeline} since it voted",
+                f"timeline {token.timeline} to {connection.server_info.timeline} since it voted",
             )
         match status:
-            case Fate.LOST:
-                return Ending(EndingKind.HEURISTIC_HAZARD, OLDER_COPY.format(token.xid8))
-            case Fate.COMMITTED if self.lives.may_have_lost(token, connection.greeting):
-                return Ending(EndingKind.HEURISTIC_HAZARD, UNPROVEN.format(token.xid8))
-            case Fate.COMMITTED:
+            case XactStatus.LOST:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_HAZARD, RESTORED_EVIDENCE.format(token.xid8)
+                )
+            case XactStatus.COMMITTED if self.incarnations.may_have_lost(
+                token, connection.server_info
+            ):
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_HAZARD, UNPROVEN_EVIDENCE.format(token.xid8)
+                )
+            case XactStatus.COMMITTED:
                 await self.confirm_replication(connection)
                 return FINISHED
-            case Fate.ABORTED:
-                return Ending(
-                    EndingKind.HEURISTIC_ROLLBACK,
+            case XactStatus.ABORTED:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_ROLLBACK,
                     f"the branch is gone and {evidence}: another client rolled it back",
                 )
-            case Fate.IN_PROGRESS:
+            case XactStatus.IN_PROGRESS:
                 raise DatabaseUnavailable(f"{self._name}: {evidence}, though its branch is gone")
-        return Ending(
-            EndingKind.HEURISTIC_HAZARD,
+        return BranchOutcome(
+            BranchOutcomeKind.HEURISTIC_HAZARD,
             f"the branch is gone and {evidence}: the server no longer knows how it ended",
         )
 
-    async def _gone_after_rollback(
-        self, connection: ServerConnection, branch: Branch, token: BranchToken
-    ) -> Ending:
-        status = await self.fate(connection, token)
-        if connection.greeting.timeline != token.timeline:
+    async def _resolve_missing_on_rollback(
+        self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken
+    ) -> BranchOutcome:
+        status = await self.fetch_xact_status(connection, token)
+        if connection.server_info.timeline != token.timeline:
             return FINISHED  # a promotion dropped it, and the xid may have been reused
         match status:
-            case Fate.COMMITTED:
-                return Ending(
-                    EndingKind.HEURISTIC_COMMIT,
+            case XactStatus.COMMITTED:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_COMMIT,
                     f"the branch is gone and pg_xact_status('{token.xid8}') is committed: another "
                     "client committed it",
                 )
-            case Fate.IN_PROGRESS:
+            case XactStatus.IN_PROGRESS:
                 # The backend is alive and its PREPARE may be in flight. Terminate it; the next
                 # attempt finds the branch either prepared or gone.
-                await connection.ask(
-                    statements.terminate_session_of(token.xid8, connection.greeting)
+                await connection.execute(
+                    statements.terminate_by_xid(token.xid8, connection.server_info)
                 )
                 raise DatabaseUnavailable(
                     f"{self._name}: branch {branch.xid} is not prepared yet, and not ended either"
                 )
         return FINISHED
 
-    async def _end_session(
-        self, connection: ServerConnection, branch: Branch, session: Greeting
+    async def _terminate_session(
+        self, connection: ServerConnection, branch: Branch, session: PostgresServerInfo
     ) -> None:
         """Terminate the backend that was sent PREPARE, which could otherwise still prepare.
 
         Raises:
             DatabaseUnavailable: The backend still existed. The next attempt finds it gone.
         """
-        statement = statements.terminate_process(session.process_id, session.process_began_us)
-        reply = await connection.ask(statement)
+        statement = statements.terminate_process(session.process_id, session.backend_start_us)
+        reply = await connection.execute(statement)
         if not reply.succeeded:
             raise DatabaseUnavailable(f"{self._name} was lost: {reply}")
         if reply.rows:
@@ -352,73 +373,89 @@ class Finisher:
                 f"{self._name}: branch {branch.xid} is not prepared yet, and not ended either"
             )
 
-    async def fate(self, connection: ServerConnection, token: BranchToken) -> Fate:
+    async def fetch_xact_status(
+        self, connection: ServerConnection, token: PostgresBranchToken
+    ) -> XactStatus:
         """Look up an xid on the server of the connection, which the caller has identified."""
-        server = connection.greeting
-        reply = await connection.ask(statements.fate(token.xid8, server))
+        server = connection.server_info
+        reply = await connection.execute(statements.xact_status(token.xid8, server))
         if not reply.connected:
             raise DatabaseUnavailable(f"{self._name} was lost: {reply}")
         if reply.succeeded and not reply.rows:
             raise DatabaseUnavailable(f"the pooler of {self._name} has changed servers")
-        status = Fate.LOST if self.lives.has_lost(token, server) else read_fate(reply)
+        status = (
+            XactStatus.LOST
+            if self.incarnations.has_lost(token, server)
+            else parse_xact_status(reply)
+        )
         if not isinstance(token, VolatileXid) or token.is_valid_on(server):
             return status
         # A commit that survived the crash is never reported as aborted or unassigned.
-        if status is Fate.ABORTED:
+        if status is XactStatus.ABORTED:
             return status
-        if token.life and token.life == server.life and reply.sqlstate == XID_IN_FUTURE:
-            return Fate.ABORTED
-        if status is Fate.IN_PROGRESS and token.life == server.life:
+        if (
+            token.incarnation
+            and token.incarnation == server.incarnation
+            and reply.sqlstate == XID_IN_FUTURE
+        ):
+            return XactStatus.ABORTED
+        if status is XactStatus.IN_PROGRESS and token.incarnation == server.incarnation:
             # It may be ours or another client's, so it is neither terminated nor ignored.
             raise DatabaseUnavailable(f"{self._name}: xid {token.xid8} is still in progress")
-        return Fate.UNPROVEN
+        return XactStatus.UNPROVEN
 
-    def _raise_unless_done(self, response: Meaning, reply: Reply, xid: Xid) -> None:
-        if response is Meaning.DONE:
+    def _raise_unless_done(self, response: ResponseClass, reply: PostgresReply, xid: Xid) -> None:
+        if response is ResponseClass.DONE:
             return
         text = f"{self._name}, branch {xid}: {reply}"
-        if response is Meaning.SLOWLY:
+        if response is ResponseClass.MISCONFIGURED:
             raise ConfigurationError(
                 f"{text}. Connect to the branch's own database, as the user who prepared it or as "
                 "a superuser"
             )
-        if response is Meaning.BUG:
+        if response is ResponseClass.UNEXPECTED:
             raise ProtocolError(f"{text}: unexpected response")
         raise DatabaseUnavailable(text)
 
-    def _check_cluster(self, connection: ServerConnection, token: BranchToken | None) -> None:
-        actual = connection.greeting.system_identifier
+    def _check_cluster(
+        self, connection: ServerConnection, token: PostgresBranchToken | None
+    ) -> None:
+        actual = connection.server_info.system_identifier
         if token is not None and token.system_identifier != actual:
             raise ConfigurationError(
                 f"{self._name} is another PostgreSQL cluster (system identifier {actual}) than the "
                 f"one that holds the branch ({token.system_identifier}): point its url there"
             )
 
-    def _connection(self, branch: BranchId | None = None) -> _Lent:
+    def _checkout(self, branch: BranchId | None = None) -> _ConnectionCheckout:
         """Check out the branch's pinned connection, an idle one, or one from the own pool."""
-        pinned = self._places.pop(branch, None) if branch is not None else None
+        pinned = self._pinned.pop(branch, None) if branch is not None else None
         if pinned is not None:
-            alarm_of(asyncio.get_running_loop()).clear(pinned)
-        return _Lent(self._name, self._borrowed, self._own, pinned)
+            get_deadline_timer(asyncio.get_running_loop()).clear(pinned)
+        return _ConnectionCheckout(self._name, self._user_pool, self._own_pool, pinned)
 
 
-class _Lent:
+class _ConnectionCheckout:
     """Async context manager that checks out a connection for completion."""
 
-    __slots__ = ("_borrowed", "_connection", "_name", "_pool")
+    __slots__ = ("_connection", "_name", "_pool", "_user_pool")
 
     def __init__(
-        self, name: str, user_pool: Pool, own_pool: Pool, pinned: ServerConnection | None
+        self,
+        name: str,
+        user_pool: PostgresPool,
+        own_pool: PostgresPool,
+        pinned: ServerConnection | None,
     ) -> None:
         self._name = name
-        self._borrowed = user_pool
+        self._user_pool = user_pool
         self._pool = own_pool if pinned is None else user_pool
         self._connection = pinned
 
     async def __aenter__(self) -> ServerConnection:
         if self._connection is None:
-            pools = [self._borrowed, self._pool]
-            if self._borrowed.is_lent:
+            pools = [self._user_pool, self._pool]
+            if self._user_pool.is_behind_pooler:
                 pools.reverse()  # keeps one own connection in use, so that it stays open
             for pool in pools:
                 if (idle := pool.acquire_idle()) is not None:
@@ -432,14 +469,14 @@ class _Lent:
             self._pool.release(self._connection)
 
     async def _acquire(self) -> ServerConnection:
-        deadline = asyncio.get_running_loop().time() + ANSWER_SECONDS_MAX
+        deadline = asyncio.get_running_loop().time() + RESPONSE_TIMEOUT
         try:
             return await self._pool.acquire(deadline)
         except TimeoutError as error:
             raise DatabaseUnavailable(f"{self._name} does not respond") from error
         except psycopg.Error as error:
             text = f"{self._name} cannot be reached: {one_line(error)}"
-            if is_refusal(str(error)):
+            if is_login_rejected(str(error)):
                 raise ConfigurationError(
                     f"{text}. Fix the role, the url or pg_hba.conf; the call will be retried"
                 ) from error

@@ -28,30 +28,32 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.runtime import logs
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres import psycopg_compat, statements
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.lease import Lease
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
 from syncpoint.participants.postgres.leased import (
-    INSTEAD,
-    Leased,
-    refusal,
-    refuse,
-    refuse_autocommit,
+    FORBIDDEN_METHOD_HINTS,
+    BaseManagedConnection,
+    forbidden_method_message,
+    reject_autocommit,
+    reject_method,
 )
 from syncpoint.participants.postgres.psycopg_objects import detach_session
-from syncpoint.participants.postgres.statements import Greeting
-from syncpoint.participants.postgres.work import AnyLease
+from syncpoint.participants.postgres.statements import PostgresServerInfo
+from syncpoint.participants.postgres.work import AnyManagedConnection
 
 logger = logging.getLogger("syncpoint.postgres")
 
-RELEASE_SECONDS_MAX = 0.5
+RELEASE_TIMEOUT = 0.5
 """Seconds that the owner waits for the protocol to release its connection."""
-AROUND = "If its block ends inside the transactional function, put the block around the function"
+BLOCK_ORDER_HINT = (
+    "If its block ends inside the transactional function, put the block around the function"
+)
 
-Driver = AsyncConnection[Any] | Connection[Any]
+PsycopgConnection = AsyncConnection[Any] | Connection[Any]
 
 
-class Guest:
+class ExternalConnection:
     """The `SessionOwner` of a caller-owned connection.
 
     `owner` names a framework, such as SQLAlchemy, that rolls back or closes the connection during
@@ -61,26 +63,28 @@ class Guest:
 
     login_role = b"SET LOCAL ROLE NONE"  # local, so the owner's role returns afterwards
 
-    def __init__(self, raw: Driver, owner: str = "") -> None:
+    def __init__(self, raw: PsycopgConnection, owner: str = "") -> None:
         self.raw = raw
         self._owner = owner
         self._handlers = (raw.pgconn.notice_handler, raw.pgconn.notify_handler)
-        self._heard: list[PGnotify] = []
+        self._pending_notifications: list[PGnotify] = []
         """Notifications that arrived with protocol replies, for `deliver_notifications`."""
         self._is_pooled = psycopg_compat.belongs_to_pool(raw)
         self._suspended_threshold: int | None = None
         """The connection's `prepare_threshold`, while preparing is disabled for the branch."""
         self._transaction: GlobalTransaction | None = None
         self._shadowed: tuple[str, ...] = ()
-        self._is_given_up = False
+        self._is_discarded = False
         """The framework has discarded the connection, so `restore` must close it."""
         self._guard = threading.Lock()
         self._is_in_use = False
         """True while the protocol holds the session."""
-        self._is_taken_back = False
+        self._is_restored = False
         self._released: Future[None] = Future()
 
-    async def greet(self, participant: str, expected: Greeting, user: bytes) -> ServerConnection:
+    async def validate(
+        self, participant: str, expected: PostgresServerInfo, user: bytes
+    ) -> ServerConnection:
         """Check that the connection can be enlisted and return its session.
 
         No user statement may be running on it.
@@ -90,25 +94,29 @@ class Guest:
             ConfigurationError: Its database or role differs from `expected` or `user`, so that
                 recovery could not complete its branch.
         """
-        refuse_unless_at_rest(participant, self.raw)
+        check_idle(participant, self.raw)
         session = ServerConnection(self.raw)
-        session.hear(self._handlers[0], self._heard.append)
+        session.set_handlers(self._handlers[0], self._pending_notifications.append)
         self._is_in_use = True
         try:
-            await session.greet()
+            await session.identify()
         except BaseException:
             session.close()  # a late response must not be read by the owner
             self.release(session)
             raise
         try:
-            self._refuse_unless_ours(participant, session.greeting, expected, user)
+            self._check_target(participant, session.server_info, expected, user)
         except ConfigurationError:
             self.release(session)
             raise
         return session
 
-    def _refuse_unless_ours(
-        self, participant: str, actual: Greeting, expected: Greeting, user: bytes
+    def _check_target(
+        self,
+        participant: str,
+        actual: PostgresServerInfo,
+        expected: PostgresServerInfo,
+        user: bytes,
     ) -> None:
         actual_name = f"{actual.database!r} of the cluster {actual.system_identifier}"
         expected_name = f"{expected.database!r} of the cluster {expected.system_identifier}"
@@ -130,45 +138,50 @@ class Guest:
                 "branch after a crash: connect both as one role"
             )
 
-    def lend(self, managed: AnyLease, transaction: GlobalTransaction) -> None:
+    def attach(self, managed: AnyManagedConnection, transaction: GlobalTransaction) -> None:
         """Route the connection's I/O through `managed` until the transaction ends."""
         managed.lock = self.raw.lock
-        shadows = {method: self._verb(partial(refuse, method)) for method in INSTEAD}
+        shadows = {
+            method: self._as_method(partial(reject_method, method))
+            for method in FORBIDDEN_METHOD_HINTS
+        }
         if self._owner:
-            shadows |= self._verbs_of_owner(managed)
+            shadows |= self._framework_overrides(managed)
         else:
-            shadows |= self._verbs_of_block(managed)
+            shadows |= self._block_overrides(managed)
         shadows["wait"] = managed.wait
         with self._guard:
-            if self._is_taken_back:  # its thread was interrupted and has moved on
+            if self._is_restored:  # its thread was interrupted and has moved on
                 return
             vars(self.raw).update(shadows)
             self._shadowed = tuple(shadows)
             if not managed.can_prepare:  # its statement cache could not be emptied after a rollback
                 self._suspended_threshold = self.raw.prepare_threshold
                 self.raw.prepare_threshold = None
-            self._listen()
+            self._restore_handlers()
         self._transaction = transaction
-        restore = self._give_back_blocking if transaction.blocking else self._give_back
+        restore = (
+            self._restore_after_end_blocking if transaction.blocking else self._restore_after_end
+        )
         transaction.hooks.after_end.insert(0, restore)  # first: later hooks may use the connection
 
     def release(self, session: ServerConnection) -> None:
         """Take the session back from the protocol, and close it if its state is unknown."""
-        if not session.closes_itself:
+        if not session.close_deferred:
             session.channel.detach()
         with self._guard:
             self._is_in_use = False
-            if self._is_taken_back or not session.is_clean or self._may_go_back_too_early:
+            if self._is_restored or not session.is_clean or self._may_return_to_pool_early:
                 session.close()
-                if session.closes_itself and not self._is_taken_back:
+                if session.close_deferred and not self._is_restored:
                     detach_session(self.raw)
-            if not self._is_taken_back:
-                self._listen()
+            if not self._is_restored:
+                self._restore_handlers()
             if not self._released.done():
                 self._released.set_result(None)
 
     @property
-    def _may_go_back_too_early(self) -> bool:
+    def _may_return_to_pool_early(self) -> bool:
         """True if the function may still return the connection to a pool, which would reuse it."""
         return self._is_pooled and self._transaction is not None and not self._transaction.is_left
 
@@ -177,75 +190,80 @@ class Guest:
             "the enlisted connection was found dead when its branch began", retryable=True
         )
 
-    async def _give_back(self, _: Outcome) -> None:
+    async def _restore_after_end(self, _: Outcome) -> None:
         try:
             if not self._released.done():
                 released = asyncio.wrap_future(self._released)
-                await asyncio.wait({released}, timeout=RELEASE_SECONDS_MAX)
+                await asyncio.wait({released}, timeout=RELEASE_TIMEOUT)
         finally:
-            self.take_back()
+            self.restore()
 
-    def _give_back_blocking(self, _: Outcome) -> None:
+    def _restore_after_end_blocking(self, _: Outcome) -> None:
         try:
-            wait([self._released], RELEASE_SECONDS_MAX)
+            wait([self._released], RELEASE_TIMEOUT)
         finally:
-            self.take_back()
+            self.restore()
 
-    def take_back(self) -> None:
+    def restore(self) -> None:
         """Return the connection to its owner; it appears closed if the protocol still needs it.
 
         Called in the user's task or thread. Idempotent.
         """
         with self._guard:
-            if self._is_in_use and not self._is_taken_back:
+            if self._is_in_use and not self._is_restored:
                 detach_session(self.raw)
-                self._is_taken_back = True
+                self._is_restored = True
             for name in self._shadowed:
                 vars(self.raw).pop(name, None)
             self._shadowed = ()
             if self._suspended_threshold is not None:
                 self.raw.prepare_threshold = self._suspended_threshold
                 self._suspended_threshold = None
-            if self._is_given_up:
+            if self._is_discarded:
                 self.raw.pgconn.finish()
-        self.tell_what_was_heard()
+        self.deliver_notifications()
 
-    def tell_what_was_heard(self) -> None:
+    def deliver_notifications(self) -> None:
         """Pass pending notifications to the connection's handlers or its `notifies()` queue."""
         handler = self._handlers[1]
-        notifications, self._heard[:] = self._heard[:], []
+        notifications, self._pending_notifications[:] = self._pending_notifications[:], []
         for notification in notifications:
             try:
                 if handler is not None:
                     handler(notification)
             except Exception as error:  # there is no statement to raise it from
                 message = "a notification handler raised %s at %s"
-                kind, location = logs.kind_of(error), logs.raised_at(error)
+                kind, location = (
+                    logs.describe_error_type(error),
+                    logs.format_traceback_locations(error),
+                )
                 fields: dict[str, Any] = {"error": kind, "place": location}
                 logs.log_event(
                     logger, logging.ERROR, "handler-failed", message, kind, location, **fields
                 )
 
-    def _listen(self) -> None:
+    def _restore_handlers(self) -> None:
         """Reinstall the connection's own notice and notification handlers."""
         if self.raw.pgconn.status == ConnStatus.OK:
             self.raw.pgconn.notice_handler, self.raw.pgconn.notify_handler = self._handlers
 
-    def _verbs_of_owner(self, managed: Any) -> dict[str, Callable[..., Any]]:
+    def _framework_overrides(self, managed: Any) -> dict[str, Callable[..., Any]]:
         """Return overrides for the methods that the framework calls on its own."""
 
         def condemn(action: str) -> None:
             reason = f"{managed.terms.participant} was {action} by {self._owner}"
-            managed.condemn(f"{reason}: {managed.failure}" if managed.failure else reason)
+            managed.mark_rollback_only(
+                f"{reason}: {managed.failure}" if managed.failure else reason
+            )
 
         def close() -> None:
-            self._is_given_up = True
+            self._is_discarded = True
             condemn("given up")
 
         return {
-            "rollback": self._verb(partial(condemn, "rolled back")),
-            "close": self._verb(close),
-            "set_autocommit": self._verb(refuse_autocommit),
+            "rollback": self._as_method(partial(condemn, "rolled back")),
+            "close": self._as_method(close),
+            "set_autocommit": self._as_method(reject_autocommit),
             "set_isolation_level": lambda value: managed.execute(
                 statements.set_isolation_level(value)
             ),
@@ -253,25 +271,27 @@ class Guest:
             "set_deferrable": lambda value: managed.execute(statements.set_deferrable(value)),
         }
 
-    def _verbs_of_block(self, managed: Any) -> dict[str, Callable[..., Any]]:
+    def _block_overrides(self, managed: Any) -> dict[str, Callable[..., Any]]:
         """Return overrides for a `with` block, of the connection or its pool, that ends too early.
 
         An exception that leaves the block is the user's, and `close` must not mask it.
         """
 
         def commit() -> None:
-            raise TransactionError(f"{refusal('commit')}. {AROUND}")
+            raise TransactionError(f"{forbidden_method_message('commit')}. {BLOCK_ORDER_HINT}")
 
         def close() -> None:
             was_returned = self._is_pooled and not psycopg_compat.belongs_to_pool(self.raw)
             if not was_returned and sys.exc_info()[0] is None:
-                refuse("close")
-            managed.condemn(f"{managed.terms.participant} was closed too early. {AROUND}")
-            self.take_back()
+                reject_method("close")
+            managed.mark_rollback_only(
+                f"{managed.terms.participant} was closed too early. {BLOCK_ORDER_HINT}"
+            )
+            self.restore()
 
-        return {"commit": self._verb(commit), "close": self._verb(close)}
+        return {"commit": self._as_method(commit), "close": self._as_method(close)}
 
-    def _verb(self, call: Callable[..., None]) -> Callable[..., Any]:
+    def _as_method(self, call: Callable[..., None]) -> Callable[..., Any]:
         """Wrap a function as a coroutine function if the connection is asynchronous."""
         if isinstance(self.raw, Connection):
             return call
@@ -282,7 +302,7 @@ class Guest:
         return awaited
 
 
-def refuse_unless_at_rest(participant: str, raw: Driver) -> None:
+def check_idle(participant: str, raw: PsycopgConnection) -> None:
     """Raise `TransactionError` unless the connection is open, idle and not enlisted."""
     problem, fix = "", ""
     if "wait" in vars(raw):
@@ -298,21 +318,21 @@ def refuse_unless_at_rest(participant: str, raw: Driver) -> None:
         problem = "it is a session with an open transaction, whose work would be left out"
         fix = "Commit it, or enlist it before its first statement"
     if problem:
-        raise refused(participant, problem, fix)
+        raise enlist_error(participant, problem, fix)
 
 
-def refused(participant: str, problem: str, fix: str) -> TransactionError:
+def enlist_error(participant: str, problem: str, fix: str) -> TransactionError:
     return TransactionError(f"{participant} cannot use this connection: {problem}. {fix}")
 
 
-def kind_of(raw: object, *, blocking: bool) -> type[AnyLease]:
+def managed_class_for(raw: object, *, blocking: bool) -> type[AnyManagedConnection]:
     """Return the managed connection class for a connection; raise if it cannot be enlisted."""
-    if isinstance(raw, Leased):
+    if isinstance(raw, BaseManagedConnection):
         raise TransactionError(
             "this connection came from a participant and is already enlisted: just use it"
         )
     if isinstance(raw, Connection if blocking else AsyncConnection):
-        return BlockingLease if blocking else Lease
+        return ManagedSyncConnection if blocking else ManagedAsyncConnection
     if isinstance(raw, AsyncConnection):
         raise ConfigurationError(
             "the connection is asynchronous: enlist it with `await participant.enlist(...)` in an "
@@ -329,39 +349,39 @@ def kind_of(raw: object, *, blocking: bool) -> type[AnyLease]:
     )
 
 
-def comes_from_sqlalchemy(value: object) -> bool:
+def is_sqlalchemy_object(value: object) -> bool:
     """Return True for an instance of a SQLAlchemy class, without importing SQLAlchemy."""
     return any(cls.__module__.startswith("sqlalchemy.") for cls in type(value).__mro__)
 
 
 @asynccontextmanager
-async def driver_of(
+async def unwrap_connection(
     candidate: Any, transaction: GlobalTransaction
 ) -> AsyncIterator[tuple[AsyncConnection[Any], str]]:
     """Yield the underlying psycopg connection and the name of its framework, if any.
 
     The block begins the branch. If it raises, the candidate is restored.
     """
-    if comes_from_sqlalchemy(candidate):
-        from syncpoint.participants.postgres.session_joining import OWNER, joining
+    if is_sqlalchemy_object(candidate):
+        from syncpoint.participants.postgres.session_joining import OWNER, enlist_async
 
-        async with joining(candidate, transaction) as driver:
+        async with enlist_async(candidate, transaction) as driver:
             yield driver, OWNER
         return
-    kind_of(candidate, blocking=False)
+    managed_class_for(candidate, blocking=False)
     yield candidate, ""
 
 
 @contextmanager
-def blocking_driver_of(
+def unwrap_sync_connection(
     candidate: Any, transaction: GlobalTransaction
 ) -> Iterator[tuple[Connection[Any], str]]:
     """Like `unwrap_connection`, for a synchronous connection or session."""
-    if comes_from_sqlalchemy(candidate):
-        from syncpoint.participants.postgres.session_joining import OWNER, joining_blocking
+    if is_sqlalchemy_object(candidate):
+        from syncpoint.participants.postgres.session_joining import OWNER, enlist_blocking
 
-        with joining_blocking(candidate, transaction) as driver:
+        with enlist_blocking(candidate, transaction) as driver:
             yield driver, OWNER
         return
-    kind_of(candidate, blocking=True)
+    managed_class_for(candidate, blocking=True)
     yield candidate, ""

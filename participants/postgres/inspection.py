@@ -16,26 +16,30 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.postgres import poolers
-from syncpoint.participants.postgres.checks import refusal
-from syncpoint.participants.postgres.findings import judge, most_taken, quoted
-from syncpoint.participants.postgres.location import Location
-from syncpoint.participants.postgres.observation import FUNCTIONS, read
-from syncpoint.participants.postgres.onlooker import Unanswered
+from syncpoint.participants.postgres.checks import explain_connect_error
+from syncpoint.participants.postgres.findings import (
+    evaluate_server,
+    max_connections_used,
+    quote_identifier,
+)
+from syncpoint.participants.postgres.location import PostgresDSN
+from syncpoint.participants.postgres.observation import REQUIRED_FUNCTIONS, read_snapshot
+from syncpoint.participants.postgres.onlooker import QueryFailed
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.sources import Source
-from syncpoint.participants.postgres.statements import Begin
+from syncpoint.participants.postgres.sources import ConnectionFactory
+from syncpoint.participants.postgres.statements import BeginOptions
 
-INSPECTION_SECONDS_MAX = 20.0
+INSPECTION_TIMEOUT = 20.0
 _FIXES = {
     "42501": "run what `syncpoint check --role-sql` prints",
     "57014": "raise the statement_timeout of the server, the database or the role",
 }
 
 
-async def inspect(
-    factory: Source,
+async def check_database(
+    factory: ConnectionFactory,
     pool_size: int,
-    begin: Begin,
+    begin: BeginOptions,
     log: LogId | None,
     settings: Settings,
     other_pool_sizes: Sequence[int] = (),
@@ -46,12 +50,12 @@ async def inspect(
     for other databases on the server. Server errors are returned as findings, not raised.
     """
     try:
-        async with asyncio.timeout(INSPECTION_SECONDS_MAX):
-            server = await read(factory, most_taken(pool_size))
+        async with asyncio.timeout(INSPECTION_TIMEOUT):
+            server = await read_snapshot(factory, max_connections_used(pool_size))
     except psycopg.Error as error:
-        problem, fix = refusal(factory.location, str(error))
-    except Unanswered as error:
-        problem = f"{factory.location} answers: {factory.location.for_people(str(error))}"
+        problem, fix = explain_connect_error(factory.dsn, str(error))
+    except QueryFailed as error:
+        problem = f"{factory.dsn} answers: {factory.dsn.redact(str(error))}"
         fix = _FIXES.get(error.sqlstate, "see the log of the server")
     except DatabaseUnavailable as error:
         problem, fix = (
@@ -61,25 +65,26 @@ async def inspect(
     except ConfigurationError as error:
         problem, _, fix = str(error).partition(". Fix: ")
     except TimeoutError:
-        problem = f"{factory.location} does not answer within {INSPECTION_SECONDS_MAX:g} s"
-        fix = f"look at the server and at the network to it{poolers.PERHAPS}"
+        problem = f"{factory.dsn} does not answer within {INSPECTION_TIMEOUT:g} s"
+        fix = f"look at the server and at the network to it{poolers.UNRESPONSIVE_HINT}"
     else:
         pools = [pool_size, *other_pool_sizes]
-        return list(judge(server, str(factory.location), pools, begin, log, settings))
+        return list(evaluate_server(server, str(factory.dsn), pools, begin, log, settings))
     return [Finding("connection", Level.MUST_CHANGE, problem, fix)]
 
 
-def role_sql(name: str, dsn: Location) -> str:
+def role_sql(name: str, dsn: PostgresDSN) -> str:
     """Build SQL that creates a role with only the privileges that the participant needs.
 
     The role is named after the URL's user, unless that is `postgres` or missing.
     """
     options = conninfo_to_dict(dsn.conninfo)
     user, database = str(options.get("user") or ""), str(options.get("dbname") or "")
-    role = quoted("app" if user in ("", "postgres") else user)
+    role = quote_identifier("app" if user in ("", "postgres") else user)
     heading = one_line(f"{dsn}: run as a superuser in database {database or 'of the url'}")
     functions = "\n".join(
-        f"GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role};" for function in FUNCTIONS
+        f"GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role};"
+        for function in REQUIRED_FUNCTIONS
     )
     return f"""\
 -- Participant {name}, {heading}.
@@ -87,7 +92,7 @@ def role_sql(name: str, dsn: Location) -> str:
 -- by the role that prepared it, and by a superuser.
 CREATE ROLE {role} LOGIN NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION;
 -- Give it a password, in psql: \\password {role}
-GRANT CONNECT ON DATABASE {quoted(database or "name")} TO {role};
+GRANT CONNECT ON DATABASE {quote_identifier(database or "name")} TO {role};
 
 -- The service's own tables; leave out what it does not do.
 GRANT USAGE ON SCHEMA public TO {role};

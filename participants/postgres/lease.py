@@ -14,13 +14,18 @@ from psycopg.abc import PQGen
 from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import Row
 
-from syncpoint.participants.postgres.asking import cursors_like, remembered
-from syncpoint.participants.postgres.leased import CANCEL_SECONDS_MAX, LATE, Leased, refuse
+from syncpoint.participants.postgres.asking import track_methods, tracked_cursor_class
+from syncpoint.participants.postgres.leased import (
+    CANCEL_TIMEOUT,
+    DEADLINE_PASSED,
+    BaseManagedConnection,
+    reject_method,
+)
 
 _T = TypeVar("_T")
 
 
-class Lease(Leased[Row], AsyncConnection[Row]):
+class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     """A `psycopg.AsyncConnection` whose transaction the coordinator begins and ends.
 
     Statements of concurrent tasks are serialized, and `transaction()` creates a savepoint. It
@@ -32,29 +37,29 @@ class Lease(Leased[Row], AsyncConnection[Row]):
         self, gen: PQGen[_T], interval: float = 1.0, timeout: float | None = None, **_: object
     ) -> _T:
         """Run one exchange with the server. All of psycopg's I/O passes through here."""
-        self._enter(gen)
+        self._begin_exchange(gen)
         try:
             if timeout is not None:  # psycopg expects its own timeout exception
                 self._session.channel.detach()
                 return await super().wait(gen, timeout=timeout)
             result = await self._session.channel.run(gen)
-            self._note_what_was_answered()
+            self._record_command_tag()
             return result
         except asyncio.CancelledError:
             await self._interrupt(gen)
             raise
         except psycopg.Error as error:
-            self._failed(error)
+            self._record_failure(error)
             raise
         finally:
-            self._leave()
+            self._end_exchange()
 
     @asynccontextmanager
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncIterator[AsyncTransaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
-        savepoint = _Savepoint(self, savepoint_name, force_rollback)
+        savepoint = _AsyncSavepoint(self, savepoint_name, force_rollback)
         if self.pgconn.pipeline_status != PipelineStatus.OFF:
             async with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
@@ -64,14 +69,14 @@ class Lease(Leased[Row], AsyncConnection[Row]):
 
     def cursor(self, *args: Any, **options: Any) -> Any:
         """Create a cursor, unless the transaction is over."""
-        if self._over:  # the other conditions are checked on first use
-            self._refuse_if_over()
+        if self._end_reason:  # the other conditions are checked on first use
+            self._check_usable()
         cursor: Any = super().cursor(*args, **options)
         cursor_class: Any = type(cursor)
-        cursor.__class__ = cursors_like(cursor_class)
-        return self._watch(cursor)
+        cursor.__class__ = tracked_cursor_class(cursor_class)
+        return self._track_cursor(cursor)
 
-    async def __aenter__(self) -> Lease[Row]:
+    async def __aenter__(self) -> ManagedAsyncConnection[Row]:
         return self
 
     async def __aexit__(
@@ -83,32 +88,32 @@ class Lease(Leased[Row], AsyncConnection[Row]):
         """Do nothing: the transaction continues after the block."""
 
     async def commit(self) -> NoReturn:
-        refuse("commit")
+        reject_method("commit")
 
     async def rollback(self) -> NoReturn:
-        refuse("rollback")
+        reject_method("rollback")
 
     async def close(self) -> NoReturn:
-        refuse("close")
+        reject_method("close")
 
     async def set_autocommit(self, value: bool) -> NoReturn:
-        refuse("set_autocommit")
+        reject_method("set_autocommit")
 
     async def tpc_begin(self, xid: object) -> NoReturn:
-        refuse("tpc_begin")
+        reject_method("tpc_begin")
 
     async def tpc_prepare(self) -> NoReturn:
-        refuse("tpc_prepare")
+        reject_method("tpc_prepare")
 
     async def tpc_commit(self, xid: object = None) -> NoReturn:
-        refuse("tpc_commit")
+        reject_method("tpc_commit")
 
     async def tpc_rollback(self, xid: object = None) -> NoReturn:
-        refuse("tpc_rollback")
+        reject_method("tpc_rollback")
 
     async def cancel_safe(self, *, timeout: float = 30.0) -> None:
         """Cancel the running statement without blocking, waiting up to `timeout` seconds."""
-        self._refuse_if_over()
+        self._check_usable()
         await super().cancel_safe(timeout=timeout)
 
     async def _interrupt(self, gen: PQGen[Any]) -> None:
@@ -120,24 +125,26 @@ class Lease(Leased[Row], AsyncConnection[Row]):
             return
         remaining = self.terms.seconds_left
         if remaining <= 0:
-            self.lose(LATE)
+            self.abandon(DEADLINE_PASSED)
             return
         try:
-            async with asyncio.timeout(min(remaining, CANCEL_SECONDS_MAX)):
-                await self.cancel_safe(timeout=CANCEL_SECONDS_MAX)
+            async with asyncio.timeout(min(remaining, CANCEL_TIMEOUT)):
+                await self.cancel_safe(timeout=CANCEL_TIMEOUT)
                 await self._session.channel.run(gen)
         except psycopg.errors.QueryCanceled:
-            self._was_cancelled()
+            self._record_cancellation()
         except (Exception, asyncio.CancelledError):
-            self.lose("a statement was cancelled and did not end in time")
+            self.abandon("a statement was cancelled and did not end in time")
 
 
-_VERBS = ("execute", "pipeline", "transaction")
-for _verb, _method in remembered(Lease, _VERBS, "terms.handed_out").items():
-    setattr(Lease, _verb, _method)
+_TRACKED_METHODS = ("execute", "pipeline", "transaction")
+for _verb, _method in track_methods(
+    ManagedAsyncConnection, _TRACKED_METHODS, "terms.handed_out"
+).items():
+    setattr(ManagedAsyncConnection, _verb, _method)
 
 
-class _Savepoint(AsyncTransaction):
+class _AsyncSavepoint(AsyncTransaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
     async def __aexit__(
@@ -147,7 +154,11 @@ class _Savepoint(AsyncTransaction):
         exc_tb: TracebackType | None,
     ) -> bool:
         managed = self.connection
-        if exc_val is not None and isinstance(managed, Lease) and not managed.is_usable:
+        if (
+            exc_val is not None
+            and isinstance(managed, ManagedAsyncConnection)
+            and not managed.is_usable
+        ):
             self.status = self.Status.FAILED
             return False
         return await super().__aexit__(exc_type, exc_val, exc_tb)

@@ -28,13 +28,13 @@ from psycopg.pq import ConnStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn
 from psycopg.rows import Row
 
-from syncpoint.coordinator.engine.gate import Admission
+from syncpoint.coordinator.engine.gate import ConcurrencySlot
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import Xid
 from syncpoint.coordinator.runtime import fork
-from syncpoint.coordinator.runtime.logs import kind_of, log_branch
-from syncpoint.coordinator.transaction.decorator import is_outdated
-from syncpoint.coordinator.transaction.unawaited import HandedOut
+from syncpoint.coordinator.runtime.logs import describe_error_type, log_branch
+from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 from syncpoint.participants.postgres import psycopg_compat
 from syncpoint.participants.postgres.connection import ServerConnection
 from syncpoint.participants.postgres.exchanges import send_cancel_request
@@ -45,13 +45,13 @@ from syncpoint.participants.postgres.statements import has_written
 
 logger = logging.getLogger("syncpoint.postgres")
 
-CANCEL_SECONDS_MAX = 5.0
-LATE = "the transaction's deadline has passed"
+CANCEL_TIMEOUT = 5.0
+DEADLINE_PASSED = "the transaction's deadline has passed"
 NOT_CANCELLED = "the running statement on %s was not cancelled: %s"
-_background: set[asyncio.Task[None]] = set()
+_cancel_tasks: set[asyncio.Task[None]] = set()
 
 
-class Terms(msgspec.Struct, frozen=True):
+class BranchContext(msgspec.Struct, frozen=True):
     """The branch and the deadlines of a managed connection, with times on the clock of `loop`.
 
     `wait_deadline` limits waits for resources that other transactions hold.
@@ -60,48 +60,48 @@ class Terms(msgspec.Struct, frozen=True):
     participant: str
     xid: Xid
     deadline: float
-    waits_end: float
+    wait_deadline: float
     loop: asyncio.AbstractEventLoop
-    token: Admission | None = None
-    handed_out: HandedOut | None = None
+    admission: ConcurrencySlot | None = None
+    handed_out: AwaitTracker | None = None
     """Tracks the awaitables returned to an asynchronous user, to detect a missing `await`."""
 
     @property
     def seconds_left(self) -> float:
         return self.deadline - self.loop.time()
 
-    def say(self, event: str, message: str, **fields: Any) -> None:
+    def log(self, event: str, message: str, **fields: Any) -> None:
         """Log a debug event about the branch; `fields` also fill in the message. Thread-safe."""
         log_branch(logger, logging.DEBUG, self.participant, self.xid, event, message, **fields)
 
 
-class Leased(BaseConnection[Row]):
+class BaseManagedConnection(BaseConnection[Row]):
     """State and checks shared by the synchronous and asynchronous managed connections."""
 
     lock: Any
     """psycopg's lock, which serializes the connection's statements."""
 
-    def __init__(self, session: ServerConnection, terms: Terms) -> None:
+    def __init__(self, session: ServerConnection, terms: BranchContext) -> None:
         super().__init__(session.pgconn)
         self._session = session
-        self._lease_adapters: AdaptersMap | None = None
+        self._own_adapters: AdaptersMap | None = None
         # Autocommit stays off, so that statements after a raw COMMIT are rolled back too.
         copy_factories(session.raw, self)
-        session.statement_cache.lend(session.raw, self)
+        session.statement_cache.share_with(session.raw, self)
         self.terms = terms
         self.failure = ""
         """The last statement error, used to explain a no vote."""
         self.failure_is_retryable = False
-        self.condemned = ""
+        self.rollback_reason = ""
         """Why the branch must not commit even if the server would allow it; empty otherwise."""
-        self.has_set = False
+        self.has_changed_modes = False
         """True if a SET may have changed the transaction's modes."""
         self.has_written = False
         """True if the branch is known to have an xid. False proves nothing."""
-        self._latest: weakref.ref[Any] | None = None
+        self._latest_cursor: weakref.ref[Any] | None = None
         self._process = fork.number
         self._guard = threading.Lock()
-        self._over = ""
+        self._end_reason = ""
         self._lost = False
         self._waiting = 0
         self._running = RunningStatement()
@@ -109,11 +109,11 @@ class Leased(BaseConnection[Row]):
     @property
     def adapters(self) -> AdaptersMap:
         """A copy of the session's adapters, so that registrations end with the transaction."""
-        if self._lease_adapters is None:
+        if self._own_adapters is None:
             session = self._session
             template = session.raw.adapters if session.is_customized else psycopg.adapters
-            self._lease_adapters = AdaptersMap(template)
-        return self._lease_adapters
+            self._own_adapters = AdaptersMap(template)
+        return self._own_adapters
 
     @property
     def prepare_threshold(self) -> int | None:
@@ -155,7 +155,7 @@ class Leased(BaseConnection[Row]):
         """True if a statement would be accepted now."""
         terms = self.terms
         return (
-            not self._over
+            not self._end_reason
             and not self.is_lost
             and terms.deadline > terms.loop.time()
             and self._process == fork.number
@@ -164,22 +164,22 @@ class Leased(BaseConnection[Row]):
     @property
     def closed(self) -> bool:
         """True once the transaction is over, though the session may serve others."""
-        return bool(self._over) or super().closed
+        return bool(self._end_reason) or super().closed
 
-    def condemn(self, reason: str) -> None:
+    def mark_rollback_only(self, reason: str) -> None:
         """Make the branch vote no. Only the first reason is kept."""
-        self.condemned = self.condemned or reason
+        self.rollback_reason = self.rollback_reason or reason
 
-    def _watch(self, cursor: Any) -> Any:
+    def _track_cursor(self, cursor: Any) -> Any:
         """Remember the cursor, whose command tags show whether the branch has written."""
-        self._latest = weakref.ref(cursor)
+        self._latest_cursor = weakref.ref(cursor)
         return cursor
 
-    def _note_what_was_answered(self) -> None:
-        cursor = None if self.has_written or self._latest is None else self._latest()
+    def _record_command_tag(self) -> None:
+        cursor = None if self.has_written or self._latest_cursor is None else self._latest_cursor()
         if cursor is not None and (tag := cursor.statusmessage):
             self.has_written = has_written(tag)
-            self.has_set |= tag == "SET"  # SET TRANSACTION must precede the first query
+            self.has_changed_modes |= tag == "SET"  # SET TRANSACTION must precede the first query
 
     def end(self, reason: str) -> bool:
         """Reject all further use, without touching the server session.
@@ -189,12 +189,12 @@ class Leased(BaseConnection[Row]):
         """
         with self._guard:
             was_idle = not self.is_busy and not self.is_lost
-            if not self._over:
-                self._over = reason
-                self._ended()
+            if not self._end_reason:
+                self._end_reason = reason
+                self._on_end()
         return was_idle
 
-    def lose(self, reason: str) -> None:
+    def abandon(self, reason: str) -> None:
         """Invalidate the connection and close its session without waiting.
 
         A caller that is waiting for a response wakes with `TransactionError`. The running statement
@@ -203,19 +203,19 @@ class Leased(BaseConnection[Row]):
         with self._guard:
             if self._lost:
                 return
-            self._over = reason
+            self._end_reason = reason
             self._lost = True
-            request = _cancel_request(self)
+            request = _start_cancel_request(self)
             if self._waiting:
                 # The libpq object must outlive the waiter's use of it, even if the connection is
                 # already broken. Shutting down the socket wakes the waiter.
-                self._session.closes_itself = True
+                self._session.close_deferred = True
                 with suppress(OSError, psycopg.OperationalError):
                     self._shut_down()
             else:
-                self._session.finish()
-            self._ended()
-        self.terms.say("connection-lost", "the connection to %s is closed: %s", reason=reason)
+                self._session.close_socket()
+            self._on_end()
+        self.terms.log("connection-lost", "the connection to %s is closed: %s", reason=reason)
         if request is not None:
             _send_in_background(request, self.terms)
 
@@ -224,7 +224,7 @@ class Leased(BaseConnection[Row]):
 
     def cancel(self) -> None:
         """Cancel the running statement, unless the session may now be another transaction's."""
-        self._refuse_if_over()
+        self._check_usable()
         super().cancel()
 
     def _shut_down(self) -> None:
@@ -232,14 +232,14 @@ class Leased(BaseConnection[Row]):
         with socket.socket(fileno=os.dup(self.pgconn.socket)) as stream:
             stream.shutdown(socket.SHUT_RDWR)
 
-    def _ended(self) -> None:
+    def _on_end(self) -> None:
         """Remove this connection's handlers, because the session will be reused."""
         self.pgconn.notice_handler = None
         self.pgconn.notify_handler = None
 
     # Hooks around each exchange.
 
-    def _enter(self, gen: PQGen[Any]) -> None:
+    def _begin_exchange(self, gen: PQGen[Any]) -> None:
         """Start an exchange or raise. If this returns, `_end_exchange` must follow."""
         cursor, query, parameters, is_copy = psycopg_compat.describe_exchange(gen)
         with self._guard:
@@ -253,35 +253,37 @@ class Leased(BaseConnection[Row]):
                 self._waiting += 1
         if not usable:
             gen.close()
-            self._refuse_if_over()
-        if self.terms.token is not None:
-            self.terms.token.busy()
+            self._check_usable()
+        if self.terms.admission is not None:
+            self.terms.admission.busy()
 
-    def _leave(self) -> None:
-        if self.terms.token is not None:
-            self.terms.token.idle()
+    def _end_exchange(self) -> None:
+        if self.terms.admission is not None:
+            self.terms.admission.idle()
         with self._guard:
             self._waiting -= 1
             if self._lost and not self._waiting:
-                self._session.finish()
+                self._session.close_socket()
 
-    def _failed(self, error: psycopg.Error) -> None:
+    def _record_failure(self, error: psycopg.Error) -> None:
         """Record a statement's error; raise `TransactionError` if the connection was ended."""
-        if self._over:
-            raise self._refusal() from error
+        if self._end_reason:
+            raise self._unusable_error() from error
         if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
             return  # it only refers to the earlier error
-        self.terms.say("statement-failed", "a statement on %s failed: %s", error=kind_of(error))
+        self.terms.log(
+            "statement-failed", "a statement on %s failed: %s", error=describe_error_type(error)
+        )
         self._session.statement_cache.forget_texts()
-        if is_outdated(error):
+        if is_stale_plan_error(error):
             StatementCache.invalidate_all()
         self.failure = str(error)
-        self.failure_is_retryable = may_pass(error)
+        self.failure_is_retryable = is_transient(error)
 
-    def _was_cancelled(self) -> None:
+    def _record_cancellation(self) -> None:
         self.failure, self.failure_is_retryable = "a statement was cancelled", True
 
-    def _refuse_if_over(self) -> None:
+    def _check_usable(self) -> None:
         if self.is_usable:
             return
         if self._process != fork.number:
@@ -289,29 +291,30 @@ class Leased(BaseConnection[Row]):
                 "this connection belongs to the process that forked this one: open a coordinator "
                 "here, and begin a transaction of its own"
             )
-        if not self._over and self.terms.seconds_left <= 0:
-            self.lose(LATE)
-        if self._over:
-            raise self._refusal()
+        if not self._end_reason and self.terms.seconds_left <= 0:
+            self.abandon(DEADLINE_PASSED)
+        if self._end_reason:
+            raise self._unusable_error()
         # The connection broke: raise the error type that psycopg would.
         self.failure = self.failure or "the connection was lost"
         self.failure_is_retryable = True
         raise psycopg.OperationalError(f"the connection to {self.terms.participant} is lost")
 
-    def _refusal(self) -> TransactionError:
+    def _unusable_error(self) -> TransactionError:
         return TransactionError(
-            f"this connection to {self.terms.participant} cannot be used any more: {self._over}. "
+            f"this connection to {self.terms.participant} cannot be used any more: "
+            f"{self._end_reason}. "
             "Ask for a new one, with `participant.connection()`, inside a running transaction"
         )
 
 
-def may_pass(error: psycopg.Error) -> bool:
+def is_transient(error: psycopg.Error) -> bool:
     """Return True if a retry may succeed: the connection was lost or the error is retryable."""
     lost = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
-    return lost or is_outdated(error) or is_retryable(error.sqlstate or "")
+    return lost or is_stale_plan_error(error) or is_retryable(error.sqlstate or "")
 
 
-INSTEAD = {
+FORBIDDEN_METHOD_HINTS = {
     "commit": "returning from the transactional function commits",
     "rollback": "raise an exception, or use `with connection.transaction()` for a savepoint",
     "close": "it is released when the transaction ends",
@@ -324,16 +327,19 @@ INSTEAD = {
 """Methods that a connection in a global transaction rejects, and what to do instead."""
 
 
-def refuse(method: str, *_: object, **__: object) -> NoReturn:
+def reject_method(method: str, *_: object, **__: object) -> NoReturn:
     """Raise `TransactionError` for a method that would end the transaction or the session."""
-    raise TransactionError(refusal(method))
+    raise TransactionError(forbidden_method_message(method))
 
 
-def refusal(method: str) -> str:
-    return f"{method}() on a connection of a global transaction is not possible: {INSTEAD[method]}"
+def forbidden_method_message(method: str) -> str:
+    return (
+        f"{method}() on a connection of a global transaction is not possible: "
+        f"{FORBIDDEN_METHOD_HINTS[method]}"
+    )
 
 
-def refuse_autocommit(value: bool) -> None:
+def reject_autocommit(value: bool) -> None:
     """Reject enabling autocommit. SQLAlchemy calls the setter with each isolation level."""
     if value:
         raise TransactionError(
@@ -342,7 +348,7 @@ def refuse_autocommit(value: bool) -> None:
         )
 
 
-def _cancel_request(managed: Leased[Any]) -> PGcancelConn | None:
+def _start_cancel_request(managed: BaseManagedConnection[Any]) -> PGcancelConn | None:
     """Start a cancel request; return None if no statement is running or the request fails."""
     if managed.pgconn.transaction_status != TransactionStatus.ACTIVE:
         return None
@@ -350,26 +356,26 @@ def _cancel_request(managed: Leased[Any]) -> PGcancelConn | None:
         request = managed.pgconn.cancel_conn()
         request.start()
     except (psycopg.Error, AttributeError) as error:
-        managed.terms.say("not-cancelled", NOT_CANCELLED, error=str(error))
+        managed.terms.log("not-cancelled", NOT_CANCELLED, error=str(error))
         return None
     return request
 
 
-def _send_in_background(request: PGcancelConn, terms: Terms) -> None:
+def _send_in_background(request: PGcancelConn, terms: BranchContext) -> None:
     """Complete a cancel request on the event loop, within `CANCEL_TIMEOUT`. Thread-safe."""
     loop = terms.loop
 
     async def send() -> None:
         try:
-            async with asyncio.timeout(CANCEL_SECONDS_MAX):
+            async with asyncio.timeout(CANCEL_TIMEOUT):
                 await send_cancel_request(request)
         except (psycopg.Error, TimeoutError) as error:
-            terms.say("not-cancelled", NOT_CANCELLED, error=str(error) or "timeout expired")
+            terms.log("not-cancelled", NOT_CANCELLED, error=str(error) or "timeout expired")
 
     def begin() -> None:
         task = loop.create_task(send())
-        _background.add(task)
-        task.add_done_callback(_background.discard)
+        _cancel_tasks.add(task)
+        task.add_done_callback(_cancel_tasks.discard)
 
     with suppress(RuntimeError):  # this thread has no loop
         if asyncio.get_running_loop() is loop:

@@ -13,21 +13,21 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.participants.postgres.statements import BranchToken, Greeting
+from syncpoint.participants.postgres.statements import PostgresBranchToken, PostgresServerInfo
 
-LIVES_MOST = 64
-SEEN_MOST = 8
+MAX_STORED_INCARNATIONS = 64
+MAX_OBSERVED_INCARNATIONS = 8
 
 
-class Life(msgspec.Struct, frozen=True, array_like=True):
+class Incarnation(msgspec.Struct, frozen=True, array_like=True):
     """One run of a server. `first_xid` is the lowest value seen for its next xid."""
 
-    life: int
+    id: int
     timeline: int
-    first: int
+    first_xid: int
 
 
-class Past(msgspec.Struct, frozen=True):
+class IncarnationHistory(msgspec.Struct, frozen=True):
     """The history stored in the decision log, as JSON; the field names must not change.
 
     Attributes:
@@ -37,68 +37,73 @@ class Past(msgspec.Struct, frozen=True):
     """
 
     system: int = 0
-    lives: tuple[Life, ...] = ()
+    lives: tuple[Incarnation, ...] = ()
     promised: int = -1
 
 
-class Lives:
+class IncarnationTracker:
     """The incarnations of one server that this process knows."""
 
     def __init__(self) -> None:
-        self._known: dict[int, Life] = {}
+        self._known: dict[int, Incarnation] = {}
         self._seen_from_start: set[int] = set()
         """Incarnations whose `first_xid` is exact: it was read before any later checkpoint."""
-        self._latest: Greeting | None = None
-        self.present = 0
+        self._latest: PostgresServerInfo | None = None
+        self.current = 0
         """The incarnation last seen; 0 if the server does not reveal it."""
-        self._promised: dict[int, int] = {}
+        self._highest_prepared: dict[int, int] = {}
         """The highest durable xid of each recently seen incarnation, oldest first."""
 
-    def saw(self, server_info: Greeting) -> None:
+    def observe(self, server_info: PostgresServerInfo) -> None:
         """Record a server's state. The lowest next xid seen is the closest to its start."""
-        self.present = server_info.life
-        if not server_info.life or not server_info.next_number:
+        self.current = server_info.incarnation
+        if not server_info.incarnation or not server_info.next_xid:
             return
         self._latest = server_info
         if server_info.is_startup_checkpoint:
-            self._seen_from_start.add(server_info.life)
-        self._learn(Life(server_info.life, server_info.timeline, server_info.next_number))
-        highest = self._promised.setdefault(server_info.life, -1)
-        self._promised[server_info.life] = max(highest, server_info.next_number - 1)
-        if len(self._promised) > SEEN_MOST:
-            del self._promised[next(iter(self._promised))]
+            self._seen_from_start.add(server_info.incarnation)
+        self._record(
+            Incarnation(server_info.incarnation, server_info.timeline, server_info.next_xid)
+        )
+        highest = self._highest_prepared.setdefault(server_info.incarnation, -1)
+        self._highest_prepared[server_info.incarnation] = max(highest, server_info.next_xid - 1)
+        if len(self._highest_prepared) > MAX_OBSERVED_INCARNATIONS:
+            del self._highest_prepared[next(iter(self._highest_prepared))]
 
     @property
     def timeline(self) -> int:
         """The timeline of the server as last seen, or 0."""
         return 0 if self._latest is None else self._latest.timeline
 
-    def promised(self, token: BranchToken) -> None:
+    def record_prepared(self, token: PostgresBranchToken) -> None:
         """Record that the branch with this token was durably prepared."""
-        if token.xid8 > self._promised.get(token.life, token.xid8):
-            self._promised[token.life] = token.xid8
+        if token.xid8 > self._highest_prepared.get(token.incarnation, token.xid8):
+            self._highest_prepared[token.incarnation] = token.xid8
 
-    def has_lost(self, token: BranchToken, server_info: Greeting) -> bool:
+    def has_lost(self, token: PostgresBranchToken, server_info: PostgresServerInfo) -> bool:
         """Return True if the given server provably never had the token's transaction.
 
         That transaction was either prepared or never committed: one in progress when the server was
         killed can also be lost together with its xid.
         """
-        incarnation = self._known.get(server_info.life)
+        incarnation = self._known.get(server_info.incarnation)
         if (
             incarnation is None
-            or token.life in (0, server_info.life)
+            or token.incarnation in (0, server_info.incarnation)
             or token.timeline != incarnation.timeline
         ):
             return False
-        return token.xid8 >= incarnation.first
+        return token.xid8 >= incarnation.first_xid
 
-    def may_have_lost(self, token: BranchToken, server_info: Greeting) -> bool:
+    def may_have_lost(self, token: PostgresBranchToken, server_info: PostgresServerInfo) -> bool:
         """Return True if a checkpoint hides whether a restarted server ever had the token's xid."""
-        restarted = server_info.life in self._known and token.life not in (0, server_info.life)
-        return restarted and server_info.life not in self._seen_from_start
+        restarted = server_info.incarnation in self._known and token.incarnation not in (
+            0,
+            server_info.incarnation,
+        )
+        return restarted and server_info.incarnation not in self._seen_from_start
 
-    def lost(self, token: BranchToken) -> bool:
+    def has_lost_on_latest(self, token: PostgresBranchToken) -> bool:
         """Apply `has_lost` to the server as it was last seen."""
         return self._latest is not None and self.has_lost(token, self._latest)
 
@@ -112,13 +117,13 @@ class Lives:
         latest_info = self._latest
         if latest_info is None:
             return known, False
-        history = _read(known)
+        history = _decode_history(known)
         if history.system != latest_info.system_identifier:
-            history = Past(latest_info.system_identifier)
+            history = IncarnationHistory(latest_info.system_identifier)
         for entry in history.lives:
-            self._learn(entry)
-        ids, highest, is_behind = [entry.life for entry in history.lives], history.promised, False
-        seen = list(self._promised.items())
+            self._record(entry)
+        ids, highest, is_behind = [entry.id for entry in history.lives], history.promised, False
+        seen = list(self._highest_prepared.items())
         # Other processes may have missed a short incarnation; skip those before a stored one.
         latest = max(
             (index for index, (incarnation, _) in enumerate(seen) if incarnation in ids), default=0
@@ -126,24 +131,24 @@ class Lives:
         for incarnation, xid in seen[latest:]:
             if incarnation not in ids:
                 if ids and self._known[ids[-1]].timeline == self._known[incarnation].timeline:
-                    is_behind |= highest >= self._known[incarnation].first
+                    is_behind |= highest >= self._known[incarnation].first_xid
                 ids.append(incarnation)
                 highest = xid
             elif incarnation == ids[-1]:
                 highest = max(highest, xid)
-        retained = tuple(self._known[entry] for entry in ids[-LIVES_MOST:])
-        merged = Past(history.system, retained, highest)
+        retained = tuple(self._known[entry] for entry in ids[-MAX_STORED_INCARNATIONS:])
+        merged = IncarnationHistory(history.system, retained, highest)
         return msgspec.json.encode(merged).decode(), is_behind
 
-    def _learn(self, incarnation: Life) -> None:
-        known = self._known.get(incarnation.life)
-        if known is None or incarnation.first < known.first:
-            self._known[incarnation.life] = incarnation
+    def _record(self, incarnation: Incarnation) -> None:
+        known = self._known.get(incarnation.id)
+        if known is None or incarnation.first_xid < known.first_xid:
+            self._known[incarnation.id] = incarnation
 
 
-def _read(known: str) -> Past:
+def _decode_history(known: str) -> IncarnationHistory:
     """Decode a stored history. An unreadable one counts as empty and is rewritten."""
     try:
-        return msgspec.json.decode(known or "{}", type=Past)
+        return msgspec.json.decode(known or "{}", type=IncarnationHistory)
     except msgspec.MsgspecError:
-        return Past()
+        return IncarnationHistory()

@@ -28,7 +28,7 @@ _DEFAULTS: dict[str, Any] = {
 }
 
 
-class Location:
+class PostgresDSN:
     """A validated connection string. `conninfo` is for libpq; `str()` is host:port/database."""
 
     def __init__(self, name: str, url: str) -> None:
@@ -41,7 +41,7 @@ class Location:
                 f"participant {name!r}: the url begins with {scheme[0]} and not with "
                 f"postgresql://; expected something like {example}"
             )
-        if scheme is not None and _has_stray_sign(url[scheme.end() :]):
+        if scheme is not None and _has_unescaped_delimiter(url[scheme.end() :]):
             raise ConfigurationError(
                 f"participant {name!r}: expected a url such as {example}, where a password has %40 "
                 "for @, %2F for /, %3A for : and %3F for ?"
@@ -69,14 +69,14 @@ class Location:
         return self._host, self._port
 
     @classmethod
-    def of_parameters(cls, name: str, parameters: Mapping[str, object]) -> Location:
+    def from_parameters(cls, name: str, parameters: Mapping[str, object]) -> PostgresDSN:
         """Create a DSN from connection parameters, ignoring those that libpq does not know."""
         known = {option.keyword.decode() for option in Conninfo.get_defaults()}
         options: dict[str, Any] = {"application_name": _DEFAULTS["application_name"]}
         options |= {key: value for key, value in parameters.items() if key in known}
         return cls(name, make_conninfo("", **options))
 
-    def for_people(self, message: str) -> str:
+    def redact(self, message: str) -> str:
         """Return the message on one line, with the password masked."""
         line = one_line(message)
         return line.replace(self._password, "***") if self._password else line
@@ -94,7 +94,7 @@ class Location:
         return f"<Location {self}>"
 
 
-def _has_stray_sign(rest: str) -> bool:
+def _has_unescaped_delimiter(rest: str) -> bool:
     """Return True if part of a password would be parsed, and shown, as the host or database."""
     authority, _, database = rest.partition("?")[0].partition("/")
     return authority.count("@") > 1 or "@" in database

@@ -9,17 +9,21 @@ from __future__ import annotations
 from syncpoint.coordinator.model import Verdict, Xid
 from syncpoint.participants.postgres import statements, votes
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.finishing import Finisher
+from syncpoint.participants.postgres.finishing import BranchCompleter
 from syncpoint.participants.postgres.replication import UNCONFIRMED
-from syncpoint.participants.postgres.replies import DatabaseUnavailable, Fate
-from syncpoint.participants.postgres.statements import Examination, Greeting, VolatileXid
+from syncpoint.participants.postgres.replies import DatabaseUnavailable, XactStatus
+from syncpoint.participants.postgres.statements import (
+    PostgresServerInfo,
+    PrecommitState,
+    VolatileXid,
+)
 
 
-async def learn_commit(
-    completer: Finisher,
+async def resolve_lost_commit(
+    completer: BranchCompleter,
     xid: Xid,
-    state: Examination,
-    session: Greeting,
+    state: PrecommitState,
+    session: PostgresServerInfo,
     loss_message: str,
     *,
     pooled: bool,
@@ -31,73 +35,81 @@ async def learn_commit(
     Raises:
         DatabaseUnavailable: The outcome cannot be determined.
     """
-    token = VolatileXid.of(state.xid8 or 0, session)
+    token = VolatileXid.from_server(state.xid8 or 0, session)
     if token.xid8:
-        status = await _fate(completer, token, xid)
-        if status is Fate.COMMITTED:
+        status = await _await_xact_status(completer, token, xid)
+        if status is XactStatus.COMMITTED:
             return Verdict.COMMIT, "", False
-        if status is Fate.UNPROVEN:
+        if status is XactStatus.UNPROVEN:
             raise DatabaseUnavailable(
                 f"{loss_message}, and the server may have crashed or been replaced since, so xid "
                 f"{token.xid8} may now belong to another transaction"
             )
-        if status is not Fate.ABORTED:
+        if status is not XactStatus.ABORTED:
             raise DatabaseUnavailable(
                 f"{loss_message}, and the server no longer knows how transaction {token.xid8} ended"
             )
     if state.foreign_servers:
-        raise DatabaseUnavailable(f"{loss_message}, and {votes.ELSEWHERE}")
+        raise DatabaseUnavailable(f"{loss_message}, and {votes.FOREIGN_WRITES_WARNING}")
     if token.xid8:
         return Verdict.ABORT, f"{loss_message} and rolled back", True
     # A pooler's backend finishes the statement and then serves other clients.
-    if pooled or not await _is_without_effect(completer, token, xid, state, session):
+    if pooled or not await _had_no_effect(completer, token, xid, state, session):
         raise DatabaseUnavailable(f"{loss_message}, and may have sent a notification")
     return Verdict.ABORT, f"{loss_message}; nothing had been written", True
 
 
-async def confirm_commit(completer: Finisher, name: str, xid: Xid, server: Greeting) -> None:
+async def confirm_commit(
+    completer: BranchCompleter, name: str, xid: Xid, server: PostgresServerInfo
+) -> None:
     """Wait until the synchronous standbys have a commit whose own wait was cancelled.
 
     Raises:
         DatabaseUnavailable: The server crashed or was replaced first; the outcome is unknown.
     """
-    token = VolatileXid.of(0, server)
+    token = VolatileXid.from_server(0, server)
 
     async def ask(connection: ServerConnection) -> bool:
-        if not token.is_valid_on(connection.greeting):
+        if not token.is_valid_on(connection.server_info):
             return False
         await completer.confirm_replication(connection)
         return True
 
-    if not await completer.insist(token, xid, ask):
+    if not await completer.query_until_known(token, xid, ask):
         raise DatabaseUnavailable(
             f"{name}: {UNCONFIRMED}, and the server may have crashed or been replaced since"
         )
 
 
-async def _fate(completer: Finisher, token: VolatileXid, xid: Xid) -> Fate:
+async def _await_xact_status(
+    completer: BranchCompleter, token: VolatileXid, xid: Xid
+) -> XactStatus:
     """Return the final status of an xid, or UNKNOWN, for example after a promotion.
 
     A backend that is still in the transaction is terminated: it may never notice that its client is
     gone.
     """
 
-    async def ask(connection: ServerConnection) -> Fate | None:
-        if connection.greeting.timeline != token.timeline:
-            return Fate.UNKNOWN
-        status = await completer.fate(connection, token)
-        if status is Fate.COMMITTED:
+    async def ask(connection: ServerConnection) -> XactStatus | None:
+        if connection.server_info.timeline != token.timeline:
+            return XactStatus.UNKNOWN
+        status = await completer.fetch_xact_status(connection, token)
+        if status is XactStatus.COMMITTED:
             await completer.confirm_replication(connection)
-        if status is not Fate.IN_PROGRESS:
+        if status is not XactStatus.IN_PROGRESS:
             return status
-        await connection.ask(statements.terminate_session_of(token.xid8, connection.greeting))
+        await connection.execute(statements.terminate_by_xid(token.xid8, connection.server_info))
         return None
 
-    return await completer.insist(token, xid, ask)
+    return await completer.query_until_known(token, xid, ask)
 
 
-async def _is_without_effect(
-    completer: Finisher, token: VolatileXid, xid: Xid, state: Examination, session: Greeting
+async def _had_no_effect(
+    completer: BranchCompleter,
+    token: VolatileXid,
+    xid: Xid,
+    state: PrecommitState,
+    session: PostgresServerInfo,
 ) -> bool:
     """Terminate the backend, then return True if its COMMIT provably had no effect.
 
@@ -105,13 +117,13 @@ async def _is_without_effect(
     """
 
     async def ask(connection: ServerConnection) -> bool | None:
-        if not token.is_valid_on(connection.greeting):
+        if not token.is_valid_on(connection.server_info):
             return False
-        terminate = statements.terminate_process(session.process_id, session.process_began_us)
-        reply = await connection.ask(terminate)
+        terminate = statements.terminate_process(session.process_id, session.backend_start_us)
+        reply = await connection.execute(terminate)
         if not reply.succeeded or reply.rows:
             return None
-        reply = await connection.ask(statements.NUMBERS_END)
-        return reply.rows == ((str(state.numbers_end),),) if reply.succeeded else None
+        reply = await connection.execute(statements.SNAPSHOT_XMAX)
+        return reply.rows == ((str(state.snapshot_xmax),),) if reply.succeeded else None
 
-    return await completer.insist(token, xid, ask)
+    return await completer.query_until_known(token, xid, ask)

@@ -16,11 +16,11 @@ import msgspec
 import psycopg
 
 from syncpoint.participants.postgres import room
-from syncpoint.participants.postgres.onlooker import Onlooker, array, onlooker
+from syncpoint.participants.postgres.onlooker import ReadOnlySession, open_read_only, text_array
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.sources import Source
+from syncpoint.participants.postgres.sources import ConnectionFactory
 
-FUNCTIONS = (
+REQUIRED_FUNCTIONS = (
     "pg_control_system",
     "pg_backend_pid",
     "pg_is_in_recovery",
@@ -41,13 +41,13 @@ FUNCTIONS = (
     "pg_stat_get_bgwriter_stat_reset_time",
 )
 """The functions that protocol statements call."""
-FOR_OLDER_COPIES = frozenset(FUNCTIONS[-3:])
+RESTORE_DETECTION_FUNCTIONS = frozenset(REQUIRED_FUNCTIONS[-3:])
 """Optional, but without them a restore from an older copy goes unnoticed. Without the last, a
 one-phase COMMIT whose response is lost is never reported as committed.
 """
 
-CONNECTING_SECONDS = 1.0
-SILENCE_SECONDS = room.SILENCE_SECONDS / 2
+PROBE_CONNECT_TIMEOUT = 1.0
+PROBE_BEGIN_TIMEOUT = room.POOLER_RESPONSE_THRESHOLD / 2
 """The probe occupies the whole pooler, so it must end before other processes notice."""
 
 _SETTINGS = (
@@ -67,7 +67,7 @@ _SETTINGS = (
     "transaction_timeout",
 )
 
-_WHO = f"""
+_IDENTITY = f"""
 SELECT current_user::text AS role,
        current_database()::text AS database,
        pg_backend_pid() AS process_id,
@@ -77,11 +77,13 @@ SELECT current_user::text AS role,
        (SELECT datconnlimit FROM pg_database WHERE datname = current_database()) AS database_limit,
        (SELECT sum(numbackends)::integer FROM pg_stat_database) AS sessions,
        has_table_privilege('pg_prepared_xacts', 'SELECT') AS sees_prepared,
-       ARRAY(SELECT name FROM unnest({array(FUNCTIONS)}) AS name
+       ARRAY(SELECT name FROM unnest({text_array(REQUIRED_FUNCTIONS)}) AS name
              WHERE NOT has_function_privilege(to_regproc('pg_catalog.' || name), 'EXECUTE'))
            AS forbidden
 """
-_VALUES = f"SELECT name, setting, source FROM pg_settings WHERE name = ANY ({array(_SETTINGS)})"
+_VALUES = (
+    f"SELECT name, setting, source FROM pg_settings WHERE name = ANY ({text_array(_SETTINGS)})"
+)
 _CLOCK = "SELECT extract(epoch FROM clock_timestamp())::numeric AS now"
 _OTHERS = """
 SELECT (SELECT count(*) FROM pg_stat_replication) AS standbys,
@@ -96,7 +98,7 @@ FROM pg_prepared_xacts ORDER BY prepared
 """
 
 
-class Value(msgspec.Struct, frozen=True):
+class ServerSetting(msgspec.Struct, frozen=True):
     """A setting's value for new sessions of this role, and its source."""
 
     name: str
@@ -104,7 +106,7 @@ class Value(msgspec.Struct, frozen=True):
     source: str
 
 
-class Prepared(msgspec.Struct, frozen=True):
+class PreparedTransactionRow(msgspec.Struct, frozen=True):
     """A row of `pg_prepared_xacts`, from any database or client.
 
     Attributes:
@@ -119,7 +121,7 @@ class Prepared(msgspec.Struct, frozen=True):
     age: float
 
 
-class Server(msgspec.Struct, frozen=True, kw_only=True):
+class PostgresSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """A server's configuration and state. The fields are filled by name from query results.
 
     Attributes:
@@ -142,7 +144,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     sessions: int
     sees_prepared: bool
     forbidden: Sequence[str]
-    values: dict[str, Value]
+    values: dict[str, ServerSetting]
     ahead: float = 0.0
     unsure: float = 0.0
     has_pooler: bool = False
@@ -150,33 +152,33 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     lent_at_once: int = 0
     standbys: int = 0
     other_roles: Sequence[str] = ()
-    prepared: Sequence[Prepared] | None = None
+    prepared: Sequence[PreparedTransactionRow] | None = None
 
-    def number(self, setting: str) -> int:
+    def int_setting(self, setting: str) -> int:
         """Return a setting in its base unit (milliseconds for times), or 0 if it is absent."""
         return int(self.values[setting].setting) if setting in self.values else 0
 
-    def text(self, setting: str) -> str:
+    def text_setting(self, setting: str) -> str:
         return self.values[setting].setting if setting in self.values else ""
 
 
-async def read(factory: Source, maximum: int) -> Server:
+async def read_snapshot(factory: ConnectionFactory, maximum: int) -> PostgresSnapshot:
     """Read the snapshot. Behind a pooler, briefly occupy up to `maximum` connections.
 
     Raises `QueryFailed`, and the errors of `ConnectionFactory.connect_raw`.
     """
-    async with onlooker(factory) as reader:
-        (identity,) = await reader.ask(_WHO, dict[str, Any])
+    async with open_read_only(factory) as reader:
+        (identity,) = await reader.fetch(_IDENTITY, dict[str, Any])
         fields: dict[str, Any] = {**identity, "version": reader.version}
-        values = await reader.ask(_VALUES, Value)
+        values = await reader.fetch(_VALUES, ServerSetting)
         fields["values"] = {value.name: value for value in values}
         if "pg_stat_get_activity" not in identity["forbidden"]:
-            (others,) = await reader.ask(_OTHERS, dict[str, Any])
+            (others,) = await reader.fetch(_OTHERS, dict[str, Any])
             fields |= others
         if identity["sees_prepared"] and "pg_prepared_xact" not in identity["forbidden"]:
-            fields["prepared"] = await reader.ask(_PREPARED, Prepared)
+            fields["prepared"] = await reader.fetch(_PREPARED, PreparedTransactionRow)
         before = time.time()
-        (clock,) = await reader.ask(_CLOCK, dict[str, float])
+        (clock,) = await reader.fetch(_CLOCK, dict[str, float])
         after = time.time()
         fields["ahead"] = clock["now"] - (before + after) / 2
         fields["unsure"] = (after - before) / 2
@@ -184,20 +186,20 @@ async def read(factory: Source, maximum: int) -> Server:
         if identity["process_id"] != reader.process_id:
             await reader.end()
             fields["has_pooler"] = True
-            fields["shared"] = await _is_shared(factory, identity["process_id"])
+            fields["shared"] = await _shares_backends(factory, identity["process_id"])
     if "has_pooler" in fields:
-        fields["lent_at_once"] = await _lent_at_once(factory, maximum)
-    return Server(**fields)
+        fields["lent_at_once"] = await _probe_pooler_capacity(factory, maximum)
+    return PostgresSnapshot(**fields)
 
 
-async def _is_shared(factory: Source, process_id: int) -> bool:
+async def _shares_backends(factory: ConnectionFactory, process_id: int) -> bool:
     """Return True if a second client gets the backend of an idle, connected first client."""
-    async with onlooker(factory) as second:
-        rows = await second.ask("SELECT pg_backend_pid() AS process_id", dict[str, int])
+    async with open_read_only(factory) as second:
+        rows = await second.fetch("SELECT pg_backend_pid() AS process_id", dict[str, int])
     return rows == [{"process_id": process_id}]
 
 
-async def _lent_at_once(factory: Source, maximum: int) -> int:
+async def _probe_pooler_capacity(factory: ConnectionFactory, maximum: int) -> int:
     """Count the concurrent transactions that a pooler allows, up to `maximum`.
 
     Transactions are begun one at a time until one gets no prompt response.
@@ -205,10 +207,10 @@ async def _lent_at_once(factory: Source, maximum: int) -> int:
     with ExitStack() as stack:
         for count in range(maximum):
             try:
-                async with asyncio.timeout(CONNECTING_SECONDS):
-                    reader = Onlooker(await factory.dial())
+                async with asyncio.timeout(PROBE_CONNECT_TIMEOUT):
+                    reader = ReadOnlySession(await factory.connect_raw())
                 stack.callback(reader.close)
-                async with asyncio.timeout(SILENCE_SECONDS):
+                async with asyncio.timeout(PROBE_BEGIN_TIMEOUT):
                     await reader.begin()
             except (TimeoutError, psycopg.OperationalError, DatabaseUnavailable):
                 return count

@@ -14,21 +14,21 @@ import msgspec
 from psycopg import BaseConnection
 
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.replies import DatabaseUnavailable, Reply
-from syncpoint.participants.postgres.sources import Source
+from syncpoint.participants.postgres.replies import DatabaseUnavailable, PostgresReply
+from syncpoint.participants.postgres.sources import ConnectionFactory
 
 _T = TypeVar("_T")
 
 
-class Unanswered(DatabaseUnavailable):
+class QueryFailed(DatabaseUnavailable):
     """The server rejected a diagnostic query, or the connection was lost."""
 
-    def __init__(self, reply: Reply) -> None:
+    def __init__(self, reply: PostgresReply) -> None:
         super().__init__(str(reply))
         self.sqlstate = reply.sqlstate
 
 
-class Onlooker:
+class ReadOnlySession:
     """A session that runs queries in a read-only transaction."""
 
     def __init__(self, raw: BaseConnection[object]) -> None:
@@ -47,16 +47,16 @@ class Onlooker:
     async def end(self) -> None:
         await self._send("COMMIT")
 
-    async def ask(self, query: str, row_type: type[_T]) -> list[_T]:
+    async def fetch(self, query: str, row_type: type[_T]) -> list[_T]:
         """Run a SELECT and convert each row to `row_type`; raise `QueryFailed` on error."""
         reply = await self._send(f"SELECT coalesce(json_agg(found), '[]') FROM ({query}) AS found")
         rows = msgspec.json.decode(reply.rows[0][0] or "[]")
         return [msgspec.convert(row, row_type) for row in rows]
 
-    async def _send(self, statement: str) -> Reply:
-        reply = await self._session.ask(statement.encode())
+    async def _send(self, statement: str) -> PostgresReply:
+        reply = await self._session.execute(statement.encode())
         if not reply.succeeded:
-            raise Unanswered(reply)
+            raise QueryFailed(reply)
         return reply
 
     def close(self) -> None:
@@ -64,9 +64,9 @@ class Onlooker:
 
 
 @asynccontextmanager
-async def onlooker(factory: Source) -> AsyncIterator[Onlooker]:
+async def open_read_only(factory: ConnectionFactory) -> AsyncIterator[ReadOnlySession]:
     """Yield a session in a read-only transaction. Connection errors propagate."""
-    reader = Onlooker(await factory.dial())
+    reader = ReadOnlySession(await factory.connect_raw())
     try:
         await reader.begin()
         yield reader
@@ -74,6 +74,6 @@ async def onlooker(factory: Source) -> AsyncIterator[Onlooker]:
         reader.close()
 
 
-def array(texts: Iterable[str]) -> str:
+def text_array(texts: Iterable[str]) -> str:
     """Build a text[] literal without escaping; pass only catalog names or branch ids."""
     return "ARRAY[" + ", ".join(f"'{text}'" for text in texts) + "]::text[]"

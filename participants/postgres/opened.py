@@ -17,70 +17,74 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.extras import to_install
-from syncpoint.coordinator.locks.lock import Held
-from syncpoint.coordinator.model import Branch, BranchId, Home, TransactionId
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.locks.lock import LockHandle
+from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.logs import log_transaction
 from syncpoint.coordinator.runtime.mutex import Mutex
-from syncpoint.coordinator.transaction.called import CalledTransaction
+from syncpoint.coordinator.transaction.called import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres import copies, poolers, statements, votes
 from syncpoint.participants.postgres.backend_limit import BackendLimit
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.examining import Examiner
-from syncpoint.participants.postgres.finishing import Finisher
-from syncpoint.participants.postgres.guest import Guest, kind_of
-from syncpoint.participants.postgres.lease import Lease
-from syncpoint.participants.postgres.leased import Terms
-from syncpoint.participants.postgres.lives import Lives
-from syncpoint.participants.postgres.pool import Pool
+from syncpoint.participants.postgres.examining import PrecommitChecker
+from syncpoint.participants.postgres.finishing import BranchCompleter
+from syncpoint.participants.postgres.guest import ExternalConnection, managed_class_for
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
+from syncpoint.participants.postgres.leased import BranchContext
+from syncpoint.participants.postgres.lives import IncarnationTracker
+from syncpoint.participants.postgres.pool import PostgresPool
 from syncpoint.participants.postgres.psycopg_objects import convert_connection
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.slots import Slots
-from syncpoint.participants.postgres.sources import Source
-from syncpoint.participants.postgres.statements import Begin, Greeting, InDoubt
-from syncpoint.participants.postgres.waiting import what_holds_up
-from syncpoint.participants.postgres.work import AnyLease, SessionOwner, Work
+from syncpoint.participants.postgres.slots import PreparedSlots
+from syncpoint.participants.postgres.sources import ConnectionFactory
+from syncpoint.participants.postgres.statements import (
+    BeginOptions,
+    InDoubtPrepare,
+    PostgresServerInfo,
+)
+from syncpoint.participants.postgres.waiting import describe_wait
+from syncpoint.participants.postgres.work import AnyManagedConnection, PostgresBranch, SessionOwner
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
     from syncpoint.participants.postgres.participant import PostgreSQL
-    from syncpoint.participants.postgres.sessions import Sessions
+    from syncpoint.participants.postgres.sessions import BranchSessionFactory
 
 logger = logging.getLogger("syncpoint.postgres")
 
-FINISHING_CONNECTIONS = 4
-IN_DOUBT_MAX = 10_000
-WAITS_SECONDS = (1.0, 2.0)
+COMPLETION_CONNECTIONS = 4
+MAX_IN_DOUBT = 10_000
+POOLER_WAIT_RANGE = (1.0, 2.0)
 
 
-class _Entry:
+class _Enlistment:
     """A transaction's state in this database. `lock` lets only one task open the branch."""
 
-    __slots__ = ("fences", "is_used", "lock", "session", "thread_lock", "work")
+    __slots__ = ("branch", "checked_locks", "is_used", "lock", "session", "thread_lock")
 
     def __init__(self) -> None:
         self.lock = Mutex()
         self.thread_lock = threading.Lock()
-        self.work: Work | None = None
+        self.branch: PostgresBranch | None = None
         self.session: Any = None
         """The SQLAlchemy session on the managed connection, if one was requested."""
-        self.fences: set[Held] = set()
+        self.checked_locks: set[LockHandle] = set()
         """Locks whose fencing tokens were checked, which must precede any user statement."""
         self.is_used = False
         """True once user code has received the connection."""
 
     @property
-    def lease(self) -> AnyLease | None:
-        return self.work.lease if self.work is not None else None
+    def managed(self) -> AnyManagedConnection | None:
+        return self.branch.managed if self.branch is not None else None
 
 
-class OpenedPostgreSQL:
+class PostgresResourceManager:
     """Pools, open branches and completion for one participant, from `open` to `close`.
 
     `first` is the connection used for the preflight checks, and `begin` holds the options of each
@@ -90,112 +94,123 @@ class OpenedPostgreSQL:
     def __init__(
         self,
         participant: PostgreSQL,
-        binding: Binding,
-        factory: Source,
-        begin: Begin,
+        binding: ParticipantBinding,
+        factory: ConnectionFactory,
+        begin: BeginOptions,
         first: ServerConnection,
     ) -> None:
         self.binding = binding
         self.loop = asyncio.get_running_loop()
         self.process = fork.number
-        self.by_branch: dict[BranchId, Work] = {}
-        self.in_doubt: dict[BranchId, InDoubt] = {}
+        self.branches: dict[BranchId, PostgresBranch] = {}
+        self.in_doubt: dict[BranchId, InDoubtPrepare] = {}
         pool_limit = BackendLimit(participant.name, participant.pool_size, self.connect)
-        completion_limit = BackendLimit(participant.name, FINISHING_CONNECTIONS, self.connect)
+        completion_limit = BackendLimit(participant.name, COMPLETION_CONNECTIONS, self.connect)
         (completion_limit if first.is_pooled else pool_limit).track(first)
-        self.pool = Pool(pool_limit.connect, participant.pool_size, participant.idle_timeout)
+        self.pool = PostgresPool(
+            pool_limit.connect, participant.pool_size, participant.idle_timeout
+        )
         min_idle = int(first.is_pooled)  # other clients might exhaust the pooler
-        completion_pool = Pool(
-            completion_limit.connect, FINISHING_CONNECTIONS, participant.idle_timeout, kept=min_idle
+        completion_pool = PostgresPool(
+            completion_limit.connect,
+            COMPLETION_CONNECTIONS,
+            participant.idle_timeout,
+            min_idle=min_idle,
         )
         if first.is_pooled:
-            self.pool.lend()
+            self.pool.enable_pooler_mode()
         (completion_pool if first.is_pooled else self.pool).adopt(first)
-        self.finisher = Finisher(
+        self.completer = BranchCompleter(
             participant.name,
             self.pool,
             completion_pool,
-            first.greeting.system_identifier,
+            first.server_info.system_identifier,
             self.forget,
             self._accept_server,
         )
-        self.finisher.lives.saw(first.greeting)
-        max_prepared = first.greeting.max_prepared_transactions
-        self.slots = Slots(max_prepared, self._sharers, self.recover)
-        self.copies: dict[str, Lives] = {}
+        self.completer.incarnations.observe(first.server_info)
+        max_prepared = first.server_info.max_prepared_transactions
+        self.slots = PreparedSlots(max_prepared, self._count_sharers, self.recover)
+        self.clones: dict[str, IncarnationTracker] = {}
         """Incarnation trackers of participants on clones of this server, by participant name."""
         self._participant = participant
         self.fences = participant.fences
         self._name = participant.name
-        self._source = factory
-        self._begin_statement = begin
-        self._examiner = Examiner(participant.name, self.finisher.identify)
-        self.greeting = first.greeting
+        self._factory = factory
+        self._begin_options = begin
+        self._checker = PrecommitChecker(participant.name, self.completer.identify)
+        self.server_info = first.server_info
         self._user = first.pgconn.user
         # Keyed by object: reading a transaction's id forces its commit to be logged.
-        self._entries: dict[GlobalTransaction, _Entry] = {}
+        self._entries: dict[GlobalTransaction, _Enlistment] = {}
         self._transactions: dict[BranchId, GlobalTransaction] = {}
-        self._made_sessions: Sessions | None = None
+        self._session_factory: BranchSessionFactory | None = None
         self._sessions_lock = threading.Lock()
 
-    def _sharers(self) -> int:
-        return self.binding.sharers() * len(self._participant.neighbours.all)
+    def _count_sharers(self) -> int:
+        return self.binding.sharers() * len(self._participant.neighbours.group)
 
-    def server(self) -> tuple[object, ...]:
+    def server_key(self) -> tuple[object, ...]:
         """Return a key that is equal for databases on one server and differs between clones."""
-        present = self.finisher.lives.present or self._source.location.address
-        return self.greeting.system_identifier, present
+        present = self.completer.incarnations.current or self._factory.dsn.address
+        return self.server_info.system_identifier, present
 
-    def entry_of(self, transaction: GlobalTransaction) -> _Entry | None:
+    def find_enlistment(self, transaction: GlobalTransaction) -> _Enlistment | None:
         """Return the transaction's enlistment if its branch is open. Thread-safe."""
         entry = self._entries.get(transaction)
-        return entry if entry is not None and entry.lease is not None else None
+        return entry if entry is not None and entry.managed is not None else None
 
-    async def lease(self, transaction: GlobalTransaction, lock: Held | None = None) -> AnyLease:
+    async def get_connection(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> AnyManagedConnection:
         """Return the transaction's connection, opening the branch and checking fences as needed."""
-        entry = await self._leased(transaction)
+        entry = await self._ensure_branch(transaction)
         if lock is not None or transaction.guarding:
-            await self.fences.pass_through(transaction, entry, lock)
+            await self.fences.check_tokens(transaction, entry, lock)
         entry.is_used = True
-        managed = entry.lease
+        managed = entry.managed
         assert managed is not None
         return managed
 
-    async def _leased(self, transaction: GlobalTransaction) -> _Entry:
+    async def _ensure_branch(self, transaction: GlobalTransaction) -> _Enlistment:
         entry = self._entries.get(transaction)
-        if entry is None or entry.work is None or entry.work.lease is None:
-            entry = await self._in_turn(transaction, self._open_branch)
+        if entry is None or entry.branch is None or entry.branch.managed is None:
+            entry = await self._open_once(transaction, self._open_branch)
         return entry
 
-    async def _open_branch(self, transaction: GlobalTransaction, entry: _Entry) -> None:
-        deadline = self._waits_until(transaction)
+    async def _open_branch(self, transaction: GlobalTransaction, entry: _Enlistment) -> None:
+        deadline = self._connection_deadline(transaction)
         session = self.pool.acquire_idle() or await self._acquire(transaction, deadline)
-        connection_class: type[AnyLease] = BlockingLease if transaction.blocking else Lease
+        connection_class: type[AnyManagedConnection] = (
+            ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
+        )
         await self._begin(transaction, entry, session, self.pool, connection_class, deadline)
 
-    def _waits_until(self, transaction: GlobalTransaction) -> float:
+    def _connection_deadline(self, transaction: GlobalTransaction) -> float:
         """Return the loop time until which the transaction may wait for a connection.
 
         Behind a pooler, all connections may be held by transactions that wait for locks which this
         one holds elsewhere. A transaction with other branches therefore gives up early enough for a
         retry.
         """
-        if not self.pool.is_lent or not (transaction.has_branches or transaction.outer):
+        if not self.pool.is_behind_pooler or not (transaction.has_branches or transaction.outer):
             return transaction.waits_end
         now = self.loop.time()
-        seconds = random.uniform(*WAITS_SECONDS)  # jitter, so that one waiter gives up first
+        seconds = random.uniform(*POOLER_WAIT_RANGE)  # jitter, so that one waiter gives up first
         return now + min(seconds, (transaction.waits_end - now) / 2)
 
-    def blocking_lease(
-        self, transaction: GlobalTransaction, lock: Held | None = None
-    ) -> BlockingLease[Any]:
+    def get_sync_connection(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> ManagedSyncConnection[Any]:
         """Return a synchronous transaction's connection; called in one of its threads."""
-        entry = self.entry_of(transaction) or transaction.run(self._leased(transaction))
+        entry = self.find_enlistment(transaction) or transaction.run(
+            self._ensure_branch(transaction)
+        )
         if lock is not None or transaction.guarding:
-            self.fences.pass_through_blocking(transaction, entry, lock)
+            self.fences.check_tokens_blocking(transaction, entry, lock)
         entry.is_used = True
-        managed = entry.lease
-        assert isinstance(managed, BlockingLease)
+        managed = entry.managed
+        assert isinstance(managed, ManagedSyncConnection)
         return managed
 
     def is_enlisted(self, transaction: GlobalTransaction, raw: psycopg.BaseConnection[Any]) -> bool:
@@ -204,95 +219,101 @@ class OpenedPostgreSQL:
         Raises:
             TransactionError: The branch runs on another connection.
         """
-        entry = self.entry_of(transaction)
-        if entry is None or entry.work is None:
+        entry = self.find_enlistment(transaction)
+        if entry is None or entry.branch is None:
             return False
-        owner = entry.work.home
-        if not isinstance(owner, Guest) or owner.raw is not raw:
+        owner = entry.branch.owner
+        if not isinstance(owner, ExternalConnection) or owner.raw is not raw:
             raise TransactionError(
                 f"{self._name} has a connection in this transaction already, and can have only "
                 f"one: use {self._name}.connection() or session(), or enlist before the first use"
             )
         return True
 
-    async def enlist(self, transaction: GlobalTransaction, external: Guest) -> None:
+    async def enlist(self, transaction: GlobalTransaction, external: ExternalConnection) -> None:
         """Open a branch on a caller-owned connection, whose lock the caller holds.
 
         Raises `TransactionError` or `ConfigurationError` if the connection is unsuitable.
         """
-        connection_class = kind_of(external.raw, blocking=transaction.blocking)
+        connection_class = managed_class_for(external.raw, blocking=transaction.blocking)
 
-        async def open_branch(transaction: GlobalTransaction, entry: _Entry) -> None:
-            session = await external.greet(self._name, self.greeting, self._user)
+        async def open_branch(transaction: GlobalTransaction, entry: _Enlistment) -> None:
+            session = await external.validate(self._name, self.server_info, self._user)
             try:
-                await self._refuse_copy(session.greeting)
+                await self._reject_clone(session.server_info)
             except BaseException:
                 external.release(session)
                 raise
-            deadline = self._waits_until(transaction)
+            deadline = self._connection_deadline(transaction)
             managed = await self._begin(
                 transaction, entry, session, external, connection_class, deadline
             )
-            external.lend(managed, transaction)
+            external.attach(managed, transaction)
 
-        await self._in_turn(transaction, open_branch)
+        await self._open_once(transaction, open_branch)
         self.is_enlisted(transaction, external.raw)
 
     # SQLAlchemy sessions.
 
     async def session(
-        self, transaction: GlobalTransaction, lock: Held | None = None
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
     ) -> AsyncSession:
         """Return the transaction's SQLAlchemy session, which all of its tasks share."""
-        if self._made_sessions is None:  # importing SQLAlchemy takes a second or two
-            await asyncio.to_thread(self._sessions)
-        sessions = self._sessions()
-        managed = await self.lease(transaction, lock)
-        entry = self._entry(transaction)
+        if self._session_factory is None:  # importing SQLAlchemy takes a second or two
+            await asyncio.to_thread(self._get_session_factory)
+        sessions = self._get_session_factory()
+        managed = await self.get_connection(transaction, lock)
+        entry = self._require_enlistment(transaction)
         async with entry.lock:
             if entry.session is None:
-                assert isinstance(managed, Lease)
+                assert isinstance(managed, ManagedAsyncConnection)
                 entry.session = await sessions.open_session(
-                    managed, transaction, lambda: self._spare(psycopg.AsyncConnection)
+                    managed, transaction, lambda: self._connect_unpooled(psycopg.AsyncConnection)
                 )
         session: AsyncSession = entry.session
         return session
 
-    def blocking_session(self, transaction: GlobalTransaction, lock: Held | None = None) -> Session:
+    def blocking_session(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> Session:
         """Return a synchronous transaction's SQLAlchemy session; called in its thread."""
-        sessions = self._sessions()
-        managed = self.blocking_lease(transaction, lock)
-        entry = self._entry(transaction)
+        sessions = self._get_session_factory()
+        managed = self.get_sync_connection(transaction, lock)
+        entry = self._require_enlistment(transaction)
         with entry.thread_lock:
             if entry.session is None:
                 entry.session = sessions.open_blocking_session(
-                    managed, transaction, lambda: transaction.run(self._spare(psycopg.Connection))
+                    managed,
+                    transaction,
+                    lambda: transaction.run(self._connect_unpooled(psycopg.Connection)),
                 )
         session: Session = entry.session
         return session
 
-    def _entry(self, transaction: GlobalTransaction) -> _Entry:
+    def _require_enlistment(self, transaction: GlobalTransaction) -> _Enlistment:
         entry = self._entries.get(transaction)
         if entry is None:
             raise TransactionError(f"{self._name}: the transaction is over")
         return entry
 
-    def _sessions(self) -> Sessions:
+    def _get_session_factory(self) -> BranchSessionFactory:
         with self._sessions_lock:
-            if self._made_sessions is None:
-                self._made_sessions = self._make_sessions()
-            return self._made_sessions
+            if self._session_factory is None:
+                self._session_factory = self._create_session_factory()
+            return self._session_factory
 
-    def _make_sessions(self) -> Sessions:
+    def _create_session_factory(self) -> BranchSessionFactory:
         try:
-            from syncpoint.participants.postgres.sessions import Sessions
+            from syncpoint.participants.postgres.sessions import BranchSessionFactory
         except ImportError as error:
             raise ConfigurationError(
-                f"{self._name}: sessions need SQLAlchemy: {to_install('sqlalchemy')} ({error})"
+                f"{self._name}: sessions need SQLAlchemy: {install_command('sqlalchemy')} ({error})"
             ) from error
-        return Sessions(self._name, self._source.engine)
+        return BranchSessionFactory(self._name, self._factory.engine)
 
-    async def _spare(self, connection_class: type[psycopg.BaseConnection[Any]]) -> ServerConnection:
+    async def _connect_unpooled(
+        self, connection_class: type[psycopg.BaseConnection[Any]]
+    ) -> ServerConnection:
         """Open a connection outside the pool to initialize a dialect; the caller closes it."""
         session = await self.connect()
         session.raw = await convert_connection(session.raw, connection_class)
@@ -300,47 +321,47 @@ class OpenedPostgreSQL:
 
     # Opening a branch.
 
-    async def _in_turn(
+    async def _open_once(
         self,
         transaction: GlobalTransaction,
-        open_branch: Callable[[GlobalTransaction, _Entry], Awaitable[None]],
-    ) -> _Entry:
+        open_branch: Callable[[GlobalTransaction, _Enlistment], Awaitable[None]],
+    ) -> _Enlistment:
         """Return the transaction's enlistment; the first task to arrive opens the branch."""
         if transaction.log_id != self.binding.log:
             raise ConfigurationError(
                 f"{self._name} was opened by a different coordinator than the one that runs this "
                 "transaction: use one coordinator for both"
             )
-        entry = self._entries.setdefault(transaction, _Entry())
-        if not entry.lock.take():
-            await entry.lock.turn()
+        entry = self._entries.setdefault(transaction, _Enlistment())
+        if not entry.lock.try_acquire():
+            await entry.lock.wait_acquire()
         try:
-            if entry.lease is None:
+            if entry.managed is None:
                 if transaction.token is None:
                     await transaction.admit()
                 await open_branch(transaction, entry)
         except (psycopg.Error, DatabaseUnavailable) as error:
-            dsn = self._source.location
-            reason = f"cannot be reached at {dsn}: {dsn.for_people(str(error))}"
-            self._say(transaction, "unreachable", reason)
+            dsn = self._factory.dsn
+            reason = f"cannot be reached at {dsn}: {dsn.redact(str(error))}"
+            self._log(transaction, "unreachable", reason)
             raise TransactionAborted(f"{self._name} {reason}", retryable=True) from error
         finally:
-            if entry.work is None:
+            if entry.branch is None:
                 self._entries.pop(transaction, None)
-            entry.lock.give()
+            entry.lock.release()
         return entry
 
     async def _begin(
         self,
         transaction: GlobalTransaction,
-        entry: _Entry,
+        entry: _Enlistment,
         session: ServerConnection,
         owner: SessionOwner,
-        connection_class: type[AnyLease],
+        connection_class: type[AnyManagedConnection],
         deadline: float,
-    ) -> AnyLease:
+    ) -> AnyManagedConnection:
         """Enlist and send BEGIN. Takes ownership of the session, even on failure."""
-        if entry.work is None:
+        if entry.branch is None:
             try:
                 xid = await transaction.enlist(self._participant, one_phase=True)
                 if transaction.is_over:
@@ -348,30 +369,34 @@ class OpenedPostgreSQL:
             except BaseException:
                 owner.release(session)
                 raise
-            terms = Terms(
+            terms = BranchContext(
                 self._name,
                 xid,
                 transaction.deadline,
                 transaction.waits_end,
                 transaction.loop,
                 transaction.token,
-                None if transaction.blocking else transaction.hooks.handed_out,
+                None if transaction.blocking else transaction.hooks.await_tracker,
             )
-            entry.work = Work(owner, xid, terms, connection_class, self._examiner)
-            self.by_branch[xid.branch] = entry.work
+            entry.branch = PostgresBranch(owner, xid, terms, connection_class, self._checker)
+            self.branches[xid.branch] = entry.branch
             self._transactions[xid.branch] = transaction
-        entry.work.home = owner  # an earlier attempt may have failed with another owner
+        entry.branch.owner = owner  # an earlier attempt may have failed with another owner
         try:
-            begin = self._begin_statement
-            if isinstance(transaction, CalledTransaction):
+            begin = self._begin_options
+            if isinstance(transaction, CalleeTransaction):
                 begin = begin.for_call(transaction.deadline - transaction.loop.time())
             is_pooled = session.is_pooled
-            with self.pool.room.expecting(self._begun) if is_pooled else nullcontext():
-                return await entry.work.begin(session, begin, deadline)
+            with (
+                self.pool.capacity.detect_exhaustion(self._count_in_use)
+                if is_pooled
+                else nullcontext()
+            ):
+                return await entry.branch.begin(session, begin, deadline)
         except TimeoutError as error:
-            raise self._no_connection(transaction) from error
+            raise self._no_connection_error(transaction) from error
         except TransactionAborted as error:
-            votes.refused(self._name, entry.work.xid, str(error))
+            votes.log_rejection(self._name, entry.branch.xid, str(error))
             raise
 
     async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:
@@ -379,26 +404,29 @@ class OpenedPostgreSQL:
         try:
             return await self.pool.acquire(deadline, nested=nested)
         except TimeoutError as error:
-            raise self._no_connection(transaction) from error
+            raise self._no_connection_error(transaction) from error
 
-    def _no_connection(self, transaction: GlobalTransaction) -> TransactionAborted:
-        if self.pool.is_lent:
-            reason = poolers.no_connection(self._name, self._begun(), self._holders())
+    def _no_connection_error(self, transaction: GlobalTransaction) -> TransactionAborted:
+        if self.pool.is_behind_pooler:
+            reason = poolers.no_connection_message(
+                self._name, self._count_in_use(), self._describe_holders()
+            )
         else:
             reason = (
                 f"no connection to {self._name} came free before the deadline; all "
-                f"{self.pool.size} are held by {self._holders()}: make those transactions shorter, "
+                f"{self.pool.size} are held by {self._describe_holders()}: make those "
+                "transactions shorter, "
                 "or raise pool_size"
             )
-        self._say(transaction, "no-connection", reason)
+        self._log(transaction, "no-connection", reason)
         return TransactionAborted(reason, retryable=True)
 
-    def _begun(self) -> int:
+    def _count_in_use(self) -> int:
         """Count the pool connections that currently occupy a server connection of the pooler."""
-        pooled = (branch for branch in self.by_branch.values() if branch.home is self.pool)
-        return sum(branch.lease is not None for branch in pooled) + self.finisher.places
+        pooled = (branch for branch in self.branches.values() if branch.owner is self.pool)
+        return sum(branch.managed is not None for branch in pooled) + self.completer.pinned_count
 
-    def _say(self, transaction: GlobalTransaction, event: str, reason: str) -> None:
+    def _log(self, transaction: GlobalTransaction, event: str, reason: str) -> None:
         if isinstance(transaction, GlobalTransaction):  # the conformance suite uses a stand-in
             fields = {"participant": self._name, "reason": reason}
             name, message = transaction.id_in_logs, "%s: %s"
@@ -407,86 +435,90 @@ class OpenedPostgreSQL:
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         """Describe what the transaction's running statements are waiting for."""
         branches = [
-            branch for branch in self.by_branch.values() if branch.xid.transaction == transaction
+            branch for branch in self.branches.values() if branch.xid.transaction == transaction
         ]
-        running = [statement for branch in branches if (statement := branch.at_work) is not None]
-        queries = (self._holdup(session, text, seconds) for session, text in running)
+        running = [
+            statement for branch in branches if (statement := branch.running_statement) is not None
+        ]
+        queries = (self._describe_wait(session, text, seconds) for session, text in running)
         return await asyncio.gather(*queries)
 
-    async def _holdup(self, session: ServerConnection, statement: str, seconds: float) -> str:
-        process_id = None if session.is_pooled else session.greeting.process_id
+    async def _describe_wait(
+        self, session: ServerConnection, statement: str, seconds: float
+    ) -> str:
+        process_id = None if session.is_pooled else session.server_info.process_id
         transactions_by_pid = {
-            str(branch.process_id): branch.xid.transaction for branch in self.by_branch.values()
+            str(branch.process_id): branch.xid.transaction for branch in self.branches.values()
         }
-        execute = self.finisher.ask
-        return await what_holds_up(
+        execute = self.completer.execute
+        return await describe_wait(
             self._name, statement, process_id, execute, seconds, transactions_by_pid
         )
 
     # Completion.
 
-    def drop(self, open_branch: Work) -> None:
+    def drop(self, open_branch: PostgresBranch) -> None:
         """Remove an open branch, and remember it if a PREPARE may still take effect."""
         branch = open_branch.xid.branch
-        self.by_branch.pop(branch, None)
+        self.branches.pop(branch, None)
         transaction = self._transactions.pop(branch, None)
         if transaction is not None:
             self._entries.pop(transaction, None)
-        if open_branch.place is not None:
-            self.finisher.keep_place(branch, open_branch.place)
+        if open_branch.pinned_session is not None:
+            self.completer.pin(branch, open_branch.pinned_session)
         if open_branch.in_doubt is not None:
             self.in_doubt[branch] = open_branch.in_doubt
-            if len(self.in_doubt) > IN_DOUBT_MAX:
+            if len(self.in_doubt) > MAX_IN_DOUBT:
                 del self.in_doubt[next(iter(self.in_doubt))]
 
     def forget(self, branch: BranchId) -> None:
         """Release the state and the slot of a branch that is complete on the server."""
         self.in_doubt.pop(branch, None)
-        self.slots.give(branch)
+        self.slots.release(branch)
 
     async def recover(self) -> Collection[Branch]:
         """List the prepared branches, and release the slots of those completed elsewhere."""
-        unsettled = self.by_branch.keys() | self.in_doubt.keys()
+        unsettled = self.branches.keys() | self.in_doubt.keys()
         held = {branch for branch, _ in self.slots.holders()} - unsettled
-        prepared = await self.finisher.recover(self.binding.log)
+        prepared = await self.completer.recover(self.binding.log)
         for branch in held - {listed.id for listed in prepared}:
-            self.slots.give(branch)
+            self.slots.release(branch)
         return prepared
 
-    async def may_carry(self, home: Home) -> bool:
+    async def may_carry(self, home: LogLocation) -> bool:
         """Return True if commits in this database can write to the decision log."""
-        reply = await self.finisher.ask(statements.can_carry(home.may_write))
+        reply = await self.completer.execute(statements.can_record_decision(home.may_write))
         return reply.succeeded and set(reply.rows[0]) == {"t"}
 
     def close(self) -> None:
-        for branch in list(self.by_branch.values()):
-            branch.lose(f"{self._name} was closed")
+        for branch in list(self.branches.values()):
+            branch.abandon(f"{self._name} was closed")
             self.drop(branch)
         self.pool.close()
-        self.finisher.close()
+        self.completer.close()
 
     async def wait_closed(self) -> None:
         """Wait, after `close`, until no task is left on the event loop."""
         await self.pool.wait_closed()
-        await self.finisher.wait_closed()
+        await self.completer.wait_closed()
 
     async def connect(self) -> ServerConnection:
         """Open a connection and verify that it leads to the server that was first opened."""
-        session = await self._source.connect()
+        session = await self._factory.connect()
         self._accept_server(session)
         return session
 
     def _accept_server(self, session: ServerConnection) -> None:
         """Record the session's server, or close the session and raise if it is the wrong one."""
-        info = session.greeting
-        if info.system_identifier != self.greeting.system_identifier:
+        info = session.server_info
+        if info.system_identifier != self.server_info.system_identifier:
             session.close()
             raise ConfigurationError(
                 f"{self._name} now leads to a different PostgreSQL cluster than when it was "
                 f"opened (system identifier {info.system_identifier}, not "
-                f"{self.greeting.system_identifier}): point its url back, or restart"
+                f"{self.server_info.system_identifier}): point its url back, or restart"
             )
-        if other := copies.at(info.life, self.copies):
+        if other := copies.find_clone(info.incarnation, self.clones):
             session.close()
             raise ConfigurationError(
                 f"{self._name} now leads to the server of {other!r}, which is a clone of its own "
@@ -495,26 +527,32 @@ class OpenedPostgreSQL:
         if info.in_recovery:
             session.close()
             raise DatabaseUnavailable(f"{self._name} is currently a standby: waiting for a primary")
-        self.finisher.lives.saw(info)
+        self.completer.incarnations.observe(info)
 
-    async def life(self) -> int:
+    async def fetch_incarnation(self) -> int:
         """Connect and return the server's current incarnation."""
         session = await self.connect()
         session.close()
-        return session.greeting.life
+        return session.server_info.incarnation
 
-    async def _refuse_copy(self, info: Greeting) -> None:
+    async def _reject_clone(self, info: PostgresServerInfo) -> None:
         """Reject a connection to a clone, such as another shard, where recovery would not look."""
-        current = self.finisher.lives.present
-        if current and info.life not in (0, current) and info.life != await self.life():
+        current = self.completer.incarnations.current
+        if (
+            current
+            and info.incarnation not in (0, current)
+            and info.incarnation != await self.fetch_incarnation()
+        ):
             raise ConfigurationError(
                 f"the connection leads to another server than participant {self._name!r}, made "
                 "from the same backup: enlist it with the participant of its own server"
             )
 
-    def _holders(self) -> str:
+    def _describe_holders(self) -> str:
         ids = [
-            branch.xid.transaction for branch in self.by_branch.values() if branch.lease is not None
+            branch.xid.transaction
+            for branch in self.branches.values()
+            if branch.managed is not None
         ]
         listed = ", ".join(ids[:3])
         return f"{listed} and {len(ids) - 3} more" if len(ids) > 3 else listed or "others"

@@ -14,13 +14,18 @@ from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection, Engine, event
 
 from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.places import place_outside
-from syncpoint.coordinator.transaction.besides import beside, tell
+from syncpoint.coordinator.runtime.places import find_call_site
+from syncpoint.coordinator.transaction.besides import (
+    active_transaction_for,
+    report_unenlisted_write,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres import sqlalchemy_compat
-from syncpoint.participants.postgres.session_views import LeasedConnection
+from syncpoint.participants.postgres.session_views import BranchConnection
 
-PACKAGES = frozenset(("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent"))
+LIBRARY_PACKAGES = frozenset(
+    ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
+)
 _START = r"(?:\s|--[^\n]*\n|/\*.*?\*/|\()*"
 _WRITES = re.compile(
     rf"{_START}"
@@ -39,13 +44,13 @@ and `nextval` is never rolled back anyway.
 """
 
 _HAS_WRITTEN = "SELECT txid_current_if_assigned() IS NOT NULL"
-READS_MOST = 1000
+MAX_CACHED_READS = 1000
 
-_of_engines: WeakKeyDictionary[Engine, ReferenceType[Outsiders]] = WeakKeyDictionary()
+_detectors: WeakKeyDictionary[Engine, ReferenceType[UnenlistedWriteDetector]] = WeakKeyDictionary()
 """Weak references; each engine keeps its detector alive as a listener."""
 
 
-class Outsiders:
+class UnenlistedWriteDetector:
     """Listener that reports unenlisted writes on one engine."""
 
     def __init__(self, engine: Engine) -> None:
@@ -53,40 +58,40 @@ class Outsiders:
         """The engine's open participants."""
         self._reads: set[str] = set()
         """Statements that were found not to write, and are not checked again."""
-        self._unsure: WeakKeyDictionary[Any, tuple[GlobalTransaction, Participant]]
+        self._pending_checks: WeakKeyDictionary[Any, tuple[GlobalTransaction, Participant]]
         """Executions after which the server must be asked whether they wrote."""
-        self._unsure = WeakKeyDictionary()
-        event.listen(engine, "before_cursor_execute", self._before)
-        event.listen(engine, "after_cursor_execute", self._after)
+        self._pending_checks = WeakKeyDictionary()
+        event.listen(engine, "before_cursor_execute", self._before_execute)
+        event.listen(engine, "after_cursor_execute", self._after_execute)
 
     @classmethod
-    def of(cls, engine: Engine) -> Outsiders:
+    def for_engine(cls, engine: Engine) -> UnenlistedWriteDetector:
         """Return the engine's detector, which engines derived by `execution_options` share."""
         engine = sqlalchemy_compat.original_engine(engine)
-        reference = _of_engines.get(engine)
+        reference = _detectors.get(engine)
         detector = None if reference is None else reference()
         if detector is None:
             detector = cls(engine)
-            _of_engines[engine] = ref(detector)
+            _detectors[engine] = ref(detector)
         return detector
 
     @staticmethod
-    def participants_of(engine: Engine) -> tuple[Participant, ...]:
+    def participants_for(engine: Engine) -> tuple[Participant, ...]:
         """Return the open participants that were created with this engine."""
-        reference = _of_engines.get(sqlalchemy_compat.original_engine(engine))
+        reference = _detectors.get(sqlalchemy_compat.original_engine(engine))
         detector = None if reference is None else reference()
         return () if detector is None else detector._participants
 
     def watch(self, participant: Participant) -> None:
         self._participants = (*self._without(participant), participant)
 
-    def leave(self, participant: Participant) -> None:
+    def unwatch(self, participant: Participant) -> None:
         self._participants = self._without(participant)
 
     def _without(self, participant: Participant) -> tuple[Participant, ...]:
         return tuple(other for other in self._participants if other is not participant)
 
-    def _before(
+    def _before_execute(
         self,
         connection: Connection,
         cursor: Any,
@@ -97,17 +102,17 @@ class Outsiders:
     ) -> None:
         """Report a certain write before it runs, so that it can be rejected."""
         for participant in self._participants:
-            transaction = beside(participant)
-            if transaction is None or statement in self._reads or has_joined(connection):
+            transaction = active_transaction_for(participant)
+            if transaction is None or statement in self._reads or is_enlisted(connection):
                 continue
             if _WRITES.match(statement):
-                tell(transaction, participant, place_outside(PACKAGES))
+                report_unenlisted_write(transaction, participant, find_call_site(LIBRARY_PACKAGES))
             elif _WRITES_NOTHING.fullmatch(statement):
                 continue
             elif not _has_written(connection):  # an earlier write would mask this one
-                self._unsure[execution] = transaction, participant
+                self._pending_checks[execution] = transaction, participant
 
-    def _after(
+    def _after_execute(
         self,
         connection: Connection,
         cursor: Any,
@@ -117,21 +122,21 @@ class Outsiders:
         many: bool,
     ) -> None:
         """Ask the server whether the statement wrote, as a SELECT of a function may."""
-        pending = self._unsure.pop(execution, None) if self._unsure else None
+        pending = self._pending_checks.pop(execution, None) if self._pending_checks else None
         if pending is None:
             return
         has_written = _has_written(connection)
         if has_written:
-            tell(*pending, place_outside(PACKAGES))
+            report_unenlisted_write(*pending, find_call_site(LIBRARY_PACKAGES))
         elif has_written is not None:
-            if len(self._reads) >= READS_MOST:  # bound the cache against one-off statements
+            if len(self._reads) >= MAX_CACHED_READS:  # bound the cache against one-off statements
                 self._reads.clear()
             self._reads.add(statement)
 
 
-def has_joined(connection: Connection) -> bool:
+def is_enlisted(connection: Connection) -> bool:
     """Return True if the connection belongs to a global transaction."""
-    if isinstance(connection, LeasedConnection):
+    if isinstance(connection, BranchConnection):
         return True
     driver = connection.connection.driver_connection
     return "wait" in vars(driver)  # shadowed by `ExternalConnection.attach`

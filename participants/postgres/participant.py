@@ -17,21 +17,27 @@ import psycopg
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine.opening import check_name
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
-from syncpoint.coordinator.locks.lock import Held
+from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
-    Ending,
-    Home,
+    BranchOutcome,
+    DecisionSQLBuilder,
     LogId,
+    LogLocation,
     TransactionId,
     Verdict,
     Vote,
     VoteKind,
-    Write,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding, Finding, Participant, Send, Waiter
+from syncpoint.coordinator.participant import (
+    BlockedSession,
+    Finding,
+    Participant,
+    ParticipantBinding,
+    SendRequest,
+)
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -39,27 +45,31 @@ from syncpoint.participants.postgres.barriers import PostgreSQLBarriers
 from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
 from syncpoint.participants.postgres.checks import connect_checked
 from syncpoint.participants.postgres.connection import Configure
-from syncpoint.participants.postgres.copies import are_apart
-from syncpoint.participants.postgres.enlisting import Enlisting
+from syncpoint.participants.postgres.copies import are_different_servers
+from syncpoint.participants.postgres.enlisting import EnlistmentHandle
 from syncpoint.participants.postgres.fenced import fenced
-from syncpoint.participants.postgres.fences import Fences
-from syncpoint.participants.postgres.guest import Guest, driver_of, refused
-from syncpoint.participants.postgres.inspection import inspect, role_sql
-from syncpoint.participants.postgres.neighbours import Neighbours
-from syncpoint.participants.postgres.opened import OpenedPostgreSQL
-from syncpoint.participants.postgres.pool import IDLE_SECONDS
+from syncpoint.participants.postgres.fences import PostgresFences
+from syncpoint.participants.postgres.guest import (
+    ExternalConnection,
+    enlist_error,
+    unwrap_connection,
+)
+from syncpoint.participants.postgres.inspection import check_database, role_sql
+from syncpoint.participants.postgres.neighbours import ColocatedDatabases
+from syncpoint.participants.postgres.opened import PostgresResourceManager
+from syncpoint.participants.postgres.pool import DEFAULT_IDLE_TIMEOUT
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.sources import source_of
-from syncpoint.participants.postgres.statements import Begin, BranchToken
-from syncpoint.participants.postgres.waiting import who_waits
+from syncpoint.participants.postgres.sources import create_factory
+from syncpoint.participants.postgres.statements import BeginOptions, PostgresBranchToken
+from syncpoint.participants.postgres.waiting import find_blocked_sessions
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-POOL_SIZE_MAX = 1000
+MAX_POOL_SIZE = 1000
 
-_of_parents: list[OpenedPostgreSQL] = []
+_inherited_from_parent: list[PostgresResourceManager] = []
 """Resource managers that were open at a fork. Their sockets belong to the parent process, so they
 are never used again or garbage-collected.
 """
@@ -96,29 +106,29 @@ class PostgreSQL:
         pool_size: int = 20,
         lock_timeout: float | None = None,
         statement_timeout: float | None = None,
-        idle_timeout: float = IDLE_SECONDS,
+        idle_timeout: float = DEFAULT_IDLE_TIMEOUT,
         configure: Configure | None = None,
     ) -> None:
         self._name = check_name(name)
-        self._source = source_of(name, url, configure)
-        if not isinstance(pool_size, int) or not 1 <= pool_size <= POOL_SIZE_MAX:
+        self._factory = create_factory(name, url, configure)
+        if not isinstance(pool_size, int) or not 1 <= pool_size <= MAX_POOL_SIZE:
             raise ConfigurationError(
-                f"participant {name!r}: pool_size must be 1 to {POOL_SIZE_MAX} connections, not "
+                f"participant {name!r}: pool_size must be 1 to {MAX_POOL_SIZE} connections, not "
                 f"{pool_size!r}"
             )
         self._pool_size = pool_size
-        self._idle_timeout = (_milliseconds(name, "idle_timeout", idle_timeout) or 0) / 1000
-        self._begin = Begin(
-            _milliseconds(name, "lock_timeout", lock_timeout),
-            _milliseconds(name, "statement_timeout", statement_timeout),
+        self._idle_timeout = (_to_milliseconds(name, "idle_timeout", idle_timeout) or 0) / 1000
+        self._begin_options = BeginOptions(
+            _to_milliseconds(name, "lock_timeout", lock_timeout),
+            _to_milliseconds(name, "statement_timeout", statement_timeout),
         )
-        self._open: OpenedPostgreSQL | None = None
-        self.neighbours = Neighbours(pool_size)
+        self._manager: PostgresResourceManager | None = None
+        self.neighbours = ColocatedDatabases(pool_size)
         self.blocking = BlockingPostgreSQL(self)
         """The synchronous API."""
-        self.barriers = PostgreSQLBarriers(name, self._source, self._opened)
+        self.barriers = PostgreSQLBarriers(name, self._factory, self._require_open)
         """Barriers for saga steps that name this participant as their `barrier`."""
-        self.fences = Fences(name, self._opened)
+        self.fences = PostgresFences(name, self._require_open)
         """Fencing-token checks for work done under a distributed lock."""
 
     @property
@@ -138,20 +148,24 @@ class PostgreSQL:
 
     @property
     def at_once(self) -> int:
-        """Maximum concurrency (see `Bounded`), limited by connections and prepared slots."""
-        manager = self._open
+        """Maximum concurrency (see `ConcurrencyBounded`), limited by connections and prepared
+        slots.
+        """
+        manager = self._manager
         return (
             self._pool_size
             if manager is None
-            else min(manager.pool.room.at_once, manager.slots.share)
+            else min(manager.pool.capacity.limit, manager.slots.share)
         )
 
     @property
     def prepared_slots(self) -> tuple[int, int] | None:
         """The server's used and total prepared-transaction slots, or None if not yet known."""
-        return None if self._open is None else self._open.finisher.slots_seen
+        return None if self._manager is None else self._manager.completer.slot_usage
 
-    def connection(self, *, lock: Held | None = None) -> Enlisting[psycopg.AsyncConnection[Any]]:
+    def connection(
+        self, *, lock: LockHandle | None = None
+    ) -> EnlistmentHandle[psycopg.AsyncConnection[Any]]:
         """Return the current transaction's connection to this database.
 
         The first call enlists the database and sends BEGIN. Later calls, including those in other
@@ -172,10 +186,10 @@ class PostgreSQL:
         """
         method = f"{self._name}.connection()"
         transaction = required(method, blocking=False)
-        acquire = partial(self._opened().lease, transaction, lock)
-        return Enlisting(method, acquire, transaction.hooks.handed_out)
+        acquire = partial(self._require_open().get_connection, transaction, lock)
+        return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
 
-    def session(self, *, lock: Held | None = None) -> Enlisting[AsyncSession]:
+    def session(self, *, lock: LockHandle | None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session for this database.
 
         The session uses the same connection as `connection` and is flushed before the commit.
@@ -192,10 +206,12 @@ class PostgreSQL:
         """
         method = f"{self._name}.session()"
         transaction = required(method, blocking=False)
-        acquire = partial(self._opened().session, transaction, lock)
-        return Enlisting(method, acquire, transaction.hooks.handed_out)
+        acquire = partial(self._require_open().session, transaction, lock)
+        return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
 
-    def enlist(self, made_elsewhere: Any, *, lock: Held | None = None) -> Coroutine[Any, Any, None]:
+    def enlist(
+        self, made_elsewhere: Any, *, lock: LockHandle | None = None
+    ) -> Coroutine[Any, Any, None]:
         """Enlist a caller-owned connection or session in the current transaction.
 
         It becomes the transaction's only connection to this database and returns to its owner when
@@ -216,27 +232,29 @@ class PostgreSQL:
         """
         method = f"{self._name}.enlist"
         transaction = required(f"{method}()", blocking=False)
-        return transaction.hooks.handed_out.verb(
+        return transaction.hooks.await_tracker.track_as(
             method, self._enlist(transaction, made_elsewhere, lock)
         )
 
     async def _enlist(
-        self, transaction: GlobalTransaction, made_elsewhere: Any, lock: Held | None
+        self, transaction: GlobalTransaction, made_elsewhere: Any, lock: LockHandle | None
     ) -> None:
-        manager = self._opened()
-        async with driver_of(made_elsewhere, transaction) as (raw, owner):
+        manager = self._require_open()
+        async with unwrap_connection(made_elsewhere, transaction) as (raw, owner):
             if manager.is_enlisted(transaction, raw):
-                await manager.lease(transaction, lock)
+                await manager.get_connection(transaction, lock)
                 return
             if raw.lock.locked():
-                raise refused(self._name, "a statement is running on it", "Wait for it to finish")
-            external = Guest(raw, owner)
+                raise enlist_error(
+                    self._name, "a statement is running on it", "Wait for it to finish"
+                )
+            external = ExternalConnection(raw, owner)
             try:
                 async with raw.lock:
                     await manager.enlist(transaction, external)
-                await manager.lease(transaction, lock)
+                await manager.get_connection(transaction, lock)
             finally:
-                external.tell_what_was_heard()
+                external.deliver_notifications()
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
         """Register the coordinator's other databases; those on one server share its slots.
@@ -245,11 +263,11 @@ class PostgreSQL:
             participants: All participants of the coordinator, by name.
         """
         others = (other for other in participants.values() if other is not self)
-        self.neighbours.meet(
+        self.neighbours.set_candidates(
             [other.neighbours for other in others if isinstance(other, PostgreSQL)]
         )
 
-    def fenced(self, lock: Held) -> AbstractAsyncContextManager[psycopg.AsyncConnection[Any]]:
+    def fenced(self, lock: LockHandle) -> AbstractAsyncContextManager[psycopg.AsyncConnection[Any]]:
         """Run a local transaction under a lock, after checking its fencing token.
 
         Use as `async with accounts.fenced(lock) as connection:`.
@@ -266,7 +284,7 @@ class PostgreSQL:
         """
         return fenced(self, lock)
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         """Connect and check the server's settings. Called by the coordinator.
 
         Args:
@@ -279,28 +297,30 @@ class PostgreSQL:
             ConfigurationError: The participant is already open, or the server is unreachable or
                 cannot prepare transactions.
         """
-        manager = self._open
+        manager = self._manager
         if manager is not None and manager.process != fork.number:
             await self.close()
         elif manager is not None and manager.loop.is_closed():
             with suppress(RuntimeError):  # its loop ended without closing the coordinator
                 await self.close()
-        if self._open is not None:
+        if self._manager is not None:
             raise ConfigurationError(
                 f"participant {self._name!r} is already open for cluster "
-                f"{self._open.binding.cluster!r}: give each coordinator its own participant"
+                f"{self._manager.binding.cluster!r}: give each coordinator its own participant"
             )
-        first = await connect_checked(self._name, self._source.location, self._source.connect)
-        self._open = OpenedPostgreSQL(self, binding, self._source, self._begin, first)
-        self.neighbours.opened(self._open.server)
-        if self._source.outsiders is not None:
-            self._source.outsiders.watch(self)
+        first = await connect_checked(self._name, self._factory.dsn, self._factory.connect)
+        self._manager = PostgresResourceManager(
+            self, binding, self._factory, self._begin_options, first
+        )
+        self.neighbours.register(self._manager.server_key)
+        if self._factory.watcher is not None:
+            self._factory.watcher.watch(self)
         return self.identity
 
     @property
     def identity(self) -> str:
         """The server's system identifier and the database name."""
-        return self._opened().greeting.identity
+        return self._require_open().server_info.identity
 
     async def is_apart_from(self, other: Participant) -> bool:
         """Check whether a participant with the same identity is on a clone of this server.
@@ -316,26 +336,26 @@ class PostgreSQL:
         """
         if not isinstance(other, PostgreSQL):
             return False
-        here, there = self._opened(), other._opened()
+        here, there = self._require_open(), other._require_open()
         names = f"participants {other.name!r} and {self._name!r}"
-        if not await are_apart(names, here.life, there.life):
+        if not await are_different_servers(names, here.fetch_incarnation, there.fetch_incarnation):
             return False
-        here.copies[other.name] = there.finisher.lives
-        there.copies[self._name] = here.finisher.lives
+        here.clones[other.name] = there.completer.incarnations
+        there.clones[self._name] = here.completer.incarnations
         return True
 
     async def close(self) -> None:
         """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
-        manager, self._open = self._open, None
+        manager, self._manager = self._manager, None
         if manager is None:
             return
-        if self._source.outsiders is not None:
-            self._source.outsiders.leave(self)
+        if self._factory.watcher is not None:
+            self._factory.watcher.unwatch(self)
         if manager.process == fork.number:
             manager.close()
             await manager.wait_closed()
         else:
-            _of_parents.append(manager)
+            _inherited_from_parent.append(manager)
 
     async def prepare(self, xid: Xid) -> Vote:
         """Prepare a branch; see `Participant.prepare`.
@@ -351,9 +371,9 @@ class PostgreSQL:
         """
         return await self._prepare(xid)
 
-    async def _prepare(self, xid: Xid, home: Home | None = None) -> Vote:
-        manager = self._opened()
-        open_branch = manager.by_branch.get(xid.branch)
+    async def _prepare(self, xid: Xid, home: LogLocation | None = None) -> Vote:
+        manager = self._require_open()
+        open_branch = manager.branches.get(xid.branch)
         if open_branch is None:
             reason = f"{self._name} has no open branch {xid}"
             return Vote(VoteKind.ABORTED, reason=reason)
@@ -366,11 +386,11 @@ class PostgreSQL:
             if vote.kind not in (VoteKind.READ_ONLY, VoteKind.READY):
                 manager.drop(open_branch)
             if vote.kind is VoteKind.ABORTED:
-                manager.slots.give(xid.branch)
+                manager.slots.release(xid.branch)
             return vote
 
-    def prepare_at_once(self, xid: Xid) -> Send | None:
-        """Prepare a branch on the fast path; see `Prompt.prepare_at_once`.
+    def prepare_at_once(self, xid: Xid) -> SendRequest | None:
+        """Prepare a branch on the fast path; see `FastPathParticipant.prepare_at_once`.
 
         Args:
             xid: The branch's identifier.
@@ -378,9 +398,9 @@ class PostgreSQL:
         Returns:
             A function that sends PREPARE, or None if `prepare` must be used.
         """
-        manager = self._opened()
-        open_branch = manager.by_branch.get(xid.branch)
-        send = None if open_branch is None else open_branch.prepare_at_once(manager.slots)
+        manager = self._require_open()
+        open_branch = manager.branches.get(xid.branch)
+        send = None if open_branch is None else open_branch.prepare_nowait(manager.slots)
         if open_branch is None or send is None:
             return None
 
@@ -388,15 +408,15 @@ class PostgreSQL:
             def on_result(result: Vote | Exception) -> None:
                 manager.drop(open_branch)
                 if isinstance(result, Vote) and result.kind is VoteKind.ABORTED:
-                    manager.slots.give(xid.branch)
+                    manager.slots.release(xid.branch)
                 on_vote(result)
 
             send(on_result)
 
         return prepare
 
-    async def may_carry(self, home: Home) -> bool:
-        """Check whether commits here can record decisions; see `Carrier.may_carry`.
+    async def may_carry(self, home: LogLocation) -> bool:
+        """Check whether commits here can record decisions; see `LoggingLastResource.may_carry`.
 
         Args:
             home: The location of the decision log.
@@ -404,10 +424,10 @@ class PostgreSQL:
         Returns:
             True if a branch can write the decision in its own commit.
         """
-        return await self._opened().may_carry(home)
+        return await self._require_open().may_carry(home)
 
-    def stay_at_once(self, xid: Xid, home: Home) -> Vote | None:
-        """Defer a branch's prepare without a round trip; see `Carrier.stay_at_once`.
+    def stay_at_once(self, xid: Xid, home: LogLocation) -> Vote | None:
+        """Defer a branch's prepare without a round trip; see `LoggingLastResource.stay_at_once`.
 
         Args:
             xid: The branch's identifier.
@@ -416,10 +436,10 @@ class PostgreSQL:
         Returns:
             A READY vote, or None if `prepare_or_stay` must be used.
         """
-        open_branch = self._opened().by_branch.get(xid.branch)
-        return None if open_branch is None else open_branch.stay_at_once(home)
+        open_branch = self._require_open().branches.get(xid.branch)
+        return None if open_branch is None else open_branch.defer_prepare_nowait(home)
 
-    async def prepare_or_stay(self, xid: Xid, home: Home) -> Vote:
+    async def prepare_or_stay(self, xid: Xid, home: LogLocation) -> Vote:
         """Prepare a branch unless its commit can record the decision.
 
         Args:
@@ -431,8 +451,11 @@ class PostgreSQL:
         """
         return await self._prepare(xid, home)
 
-    async def commit_carrying(self, branch: Branch, write: Write) -> Ending | Vote:
-        """Commit a branch and record the decision atomically; see `Carrier.commit_carrying`.
+    async def commit_carrying(
+        self, branch: Branch, write: DecisionSQLBuilder
+    ) -> BranchOutcome | Vote:
+        """Commit a branch and record the decision atomically; see
+        `LoggingLastResource.commit_carrying`.
 
         Args:
             branch: A branch that voted READY.
@@ -444,16 +467,16 @@ class PostgreSQL:
         Raises:
             DatabaseUnavailable: The outcome of the commit is unknown.
         """
-        manager = self._opened()
-        open_branch = manager.by_branch[branch.id]
+        manager = self._require_open()
+        open_branch = manager.branches[branch.id]
         async with open_branch.lock:
             try:
-                return await open_branch.commit_carrying(write)
+                return await open_branch.commit_with_decision(write)
             finally:
                 manager.drop(open_branch)
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
-        """Commit a prepared branch on the fast path; see `Prompt.commit_at_once`.
+    def commit_at_once(self, branch: Branch) -> SendRequest | None:
+        """Commit a prepared branch on the fast path; see `FastPathParticipant.commit_at_once`.
 
         Args:
             branch: The prepared branch.
@@ -461,9 +484,9 @@ class PostgreSQL:
         Returns:
             A function that sends COMMIT PREPARED, or None if `commit` must be used.
         """
-        return self._opened().finisher.commit_at_once(branch)
+        return self._require_open().completer.commit_nowait(branch)
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         """Commit a prepared or read-only branch; see `Participant.commit`.
 
         Args:
@@ -476,18 +499,18 @@ class PostgreSQL:
             DatabaseUnavailable: The call should be retried.
             ConfigurationError: An operator must fix the URL or the role first.
         """
-        manager = self._opened()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = self._require_open()
+        open_branch = manager.branches.get(branch.id)
         if open_branch is not None:
             async with open_branch.lock:
-                if manager.by_branch.get(branch.id) is open_branch:
+                if manager.branches.get(branch.id) is open_branch:
                     if not open_branch.is_read_only:
                         raise ProtocolError(f"branch {branch.xid} was not asked for its vote")
                     try:
                         return await open_branch.commit()
                     finally:
                         manager.drop(open_branch)
-        ending = await manager.finisher.commit(branch)
+        ending = await manager.completer.commit(branch)
         manager.forget(branch.id)
         return ending
 
@@ -505,17 +528,17 @@ class PostgreSQL:
         Raises:
             DatabaseUnavailable: The outcome cannot be determined.
         """
-        manager = self._opened()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = self._require_open()
+        open_branch = manager.branches.get(branch.id)
         if open_branch is None:
             return Verdict.ABORT, f"{self._name} has no open branch {branch.xid}", True
         async with open_branch.lock:
             try:
-                return await open_branch.commit_one_phase(manager.finisher)
+                return await open_branch.commit_one_phase(manager.completer)
             finally:
                 manager.drop(open_branch)
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         """Roll back an open or prepared branch; see `Participant.rollback`.
 
         Args:
@@ -528,20 +551,20 @@ class PostgreSQL:
             DatabaseUnavailable: The call should be retried, for example because a PREPARE may still
                 take effect.
         """
-        manager = self._opened()
-        open_branch = manager.by_branch.get(branch.id)
+        manager = self._require_open()
+        open_branch = manager.branches.get(branch.id)
         if open_branch is not None:
             async with open_branch.lock:
                 if open_branch.in_doubt is not None:
-                    open_branch.lose("its PREPARE was abandoned")
+                    open_branch.abandon("its PREPARE was abandoned")
                     manager.drop(open_branch)
-                elif manager.by_branch.get(branch.id) is open_branch:
+                elif manager.branches.get(branch.id) is open_branch:
                     try:
                         await open_branch.roll_back()
                         return FINISHED
                     finally:
                         manager.drop(open_branch)
-        ending = await manager.finisher.roll_back(branch, manager.in_doubt.get(branch.id))
+        ending = await manager.completer.roll_back(branch, manager.in_doubt.get(branch.id))
         manager.forget(branch.id)
         return ending
 
@@ -554,7 +577,7 @@ class PostgreSQL:
         Raises:
             DatabaseUnavailable: The server is unreachable or is a standby.
         """
-        return await self._opened().recover()
+        return await self._require_open().recover()
 
     async def read_clock(self) -> int:
         """Read the server's clock.
@@ -566,13 +589,13 @@ class PostgreSQL:
             DatabaseUnavailable: The server did not respond.
         """
         query = b"SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-        reply = await self._opened().finisher.ask(query)
+        reply = await self._require_open().completer.execute(query)
         if not reply.succeeded:
             raise DatabaseUnavailable(f"{self._name} did not return its time: {reply}")
         return int(reply.rows[0][0] or 0)
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """Merge the stored incarnation history with this process's; see `Remembering.recall`.
+        """Merge the stored incarnation history with this process's; see `RestoreDetector.recall`.
 
         Args:
             known: The history stored in the decision log.
@@ -580,10 +603,10 @@ class PostgreSQL:
         Returns:
             The history to store, and True if a restore from an older copy was just detected.
         """
-        return self._opened().finisher.lives.recall(known)
+        return self._require_open().completer.incarnations.recall(known)
 
     def has_lost(self, branch: Branch) -> bool:
-        """Check whether a restore has lost a branch; see `Remembering.has_lost`.
+        """Check whether a restore has lost a branch; see `RestoreDetector.has_lost`.
 
         Args:
             branch: A branch that was prepared here.
@@ -591,8 +614,10 @@ class PostgreSQL:
         Returns:
             True if the server, as last seen, provably never had the branch.
         """
-        token = BranchToken.decode(branch.token)
-        return token is not None and self._opened().finisher.lives.lost(token)
+        token = PostgresBranchToken.decode(branch.token)
+        return token is not None and self._require_open().completer.incarnations.has_lost_on_latest(
+            token
+        )
 
     def timeline(self) -> int:
         """Return the server's WAL timeline.
@@ -600,7 +625,7 @@ class PostgreSQL:
         Returns:
             The timeline last seen, or 0 if it is unknown.
         """
-        return self._opened().finisher.lives.timeline
+        return self._require_open().completer.incarnations.timeline
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Find the commits that were lost in a promotion; see `Promotable.find_lost`.
@@ -614,11 +639,11 @@ class PostgreSQL:
         Raises:
             DatabaseUnavailable: The server did not respond.
         """
-        return await self._opened().finisher.find_lost(branches)
+        return await self._require_open().completer.find_lost(branches)
 
     def __repr__(self) -> str:
-        state = "open" if self._open is not None else "closed"
-        return f"<PostgreSQL {self._name!r} {self._source.location} {state}>"
+        state = "open" if self._manager is not None else "closed"
+        return f"<PostgreSQL {self._name!r} {self._factory.dsn} {state}>"
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Inspect the server's configuration for `syncpoint check`.
@@ -631,11 +656,11 @@ class PostgreSQL:
             The findings. A connection failure is reported as a finding.
         """
         neighbours = (
-            neighbour for neighbour in self.neighbours.all if neighbour is not self.neighbours
+            neighbour for neighbour in self.neighbours.group if neighbour is not self.neighbours
         )
         other_pool_sizes = [neighbour.pool_size for neighbour in neighbours]
-        return await inspect(
-            self._source, self._pool_size, self._begin, log, settings, other_pool_sizes
+        return await check_database(
+            self._factory, self._pool_size, self._begin_options, log, settings, other_pool_sizes
         )
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
@@ -648,9 +673,9 @@ class PostgreSQL:
         Returns:
             One sentence for each running statement.
         """
-        return () if self._open is None else await self._open.waits_of(transaction, seconds)
+        return () if self._manager is None else await self._manager.waits_of(transaction, seconds)
 
-    async def waiting(self, branches: Collection[Branch]) -> Sequence[Waiter]:
+    async def waiting(self, branches: Collection[Branch]) -> Sequence[BlockedSession]:
         """List the sessions that are blocked by prepared branches.
 
         Args:
@@ -662,7 +687,7 @@ class PostgreSQL:
         Raises:
             DatabaseUnavailable: The server could not be queried.
         """
-        return await who_waits(self._name, self._source, branches)
+        return await find_blocked_sessions(self._name, self._factory, branches)
 
     def role_sql(self) -> str:
         """Build the SQL that `syncpoint check --role-sql` prints.
@@ -670,23 +695,23 @@ class PostgreSQL:
         Returns:
             A script that creates a role with the privileges that this participant needs.
         """
-        return role_sql(self._name, self._source.location)
+        return role_sql(self._name, self._factory.dsn)
 
-    def _opened(self) -> OpenedPostgreSQL:
-        if self._open is None:
+    def _require_open(self) -> PostgresResourceManager:
+        if self._manager is None:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"
             )
-        if self._open.process != fork.number:
+        if self._manager.process != fork.number:
             raise ConfigurationError(
                 f"participant {self._name!r} was opened before a fork: the child process must open "
                 "a coordinator of its own"
             )
-        return self._open
+        return self._manager
 
 
-def _milliseconds(name: str, parameter: str, seconds: float | None) -> int | None:
+def _to_milliseconds(name: str, parameter: str, seconds: float | None) -> int | None:
     if seconds is None:
         return None
     if not isinstance(seconds, int | float) or not 0 < seconds <= 86_400:

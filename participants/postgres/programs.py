@@ -15,16 +15,16 @@ from pathlib import Path
 
 from syncpoint.coordinator.embedded import conda
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import cache_folder, tell_progress
+from syncpoint.coordinator.runtime.files import cache_directory, print_progress
 
-NEWEST = 18
-OLDEST = 13
-_PACKAGED = Path("/usr/lib/postgresql")
+NEWEST_MAJOR = 18
+OLDEST_MAJOR = 13
+_SYSTEM_INSTALL_DIR = Path("/usr/lib/postgresql")
 # Used under root, whose home directory the server's user cannot enter.
-_CACHE_OF_ROOT = Path("/var/cache/syncpoint")
+_ROOT_CACHE_DIR = Path("/var/cache/syncpoint")
 
 
-def find_programs(major: int | None = None) -> Path:
+def find_binaries(major: int | None = None) -> Path:
     """Return a directory with `initdb` and `postgres` that the server's user can access.
 
     Without `major`, use `NEWEST_MAJOR`, or an installed version if that is unavailable.
@@ -32,7 +32,7 @@ def find_programs(major: int | None = None) -> Path:
     Raises:
         ConfigurationError: No suitable binaries are available.
     """
-    version = major or NEWEST
+    version = major or NEWEST_MAJOR
     variable = f"SYNCPOINT_POSTGRESQL_{version}"
     if override := os.environ.get(variable):
         if not _can_run(Path(override)):
@@ -42,18 +42,18 @@ def find_programs(major: int | None = None) -> Path:
             )
         return Path(override)
     try:
-        return conda.installed("postgresql", str(version), _cache()) / "bin"
+        return conda.ensure_installed("postgresql", str(version), _cache_directory()) / "bin"
     except ConfigurationError as error:
-        if (packaged := _packaged(major)) is None:
+        if (packaged := _find_system_binaries(major)) is None:
             raise ConfigurationError(
                 f"PostgreSQL {version} is not available: {error}. Let this machine reach "
                 f"{conda.CHANNEL} once, or set {variable} to the bin directory of an installation"
             ) from error
-        tell_progress(f"using the PostgreSQL of {packaged}, since {error}")
+        print_progress(f"using the PostgreSQL of {packaged}, since {error}")
         return packaged
 
 
-def major_of(bin_dir: Path) -> int:
+def read_major_version(bin_dir: Path) -> int:
     """Return the major version of the binaries: 18 for `postgres (PostgreSQL) 18.6`."""
     postgres = bin_dir / "postgres"
     finished = subprocess.run([postgres, "--version"], capture_output=True, text=True, check=False)
@@ -68,12 +68,12 @@ def server_user() -> int | None:
     return pwd.getpwnam("nobody").pw_uid if os.getuid() == 0 else None
 
 
-def server_can_reach(path: Path) -> bool:
+def server_can_access(path: Path) -> bool:
     """Return True if the server's user can traverse the path and read its last component."""
-    return server_user() is None or anyone_can_reach(path)
+    return server_user() is None or is_world_accessible(path)
 
 
-def anyone_can_reach(path: Path) -> bool:
+def is_world_accessible(path: Path) -> bool:
     """Return True if every user can traverse the path and read its last component."""
     resolved = path.resolve()
     if not resolved.stat().st_mode & stat.S_IROTH:
@@ -81,30 +81,30 @@ def anyone_can_reach(path: Path) -> bool:
     return all(parent.stat().st_mode & stat.S_IXOTH for parent in (resolved, *resolved.parents))
 
 
-def _cache() -> Path:
+def _cache_directory() -> Path:
     """Return a cache directory that the server's user can enter; binaries embed their paths."""
-    directory = cache_folder()
-    if server_can_reach(directory):
+    directory = cache_directory()
+    if server_can_access(directory):
         return directory
     try:
-        _CACHE_OF_ROOT.mkdir(parents=True, exist_ok=True)
+        _ROOT_CACHE_DIR.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigurationError(
             f"the user `nobody`, as which the server runs, cannot enter {directory}, and "
-            f"{_CACHE_OF_ROOT} cannot be created: {error.strerror}: set XDG_CACHE_HOME to a "
+            f"{_ROOT_CACHE_DIR} cannot be created: {error.strerror}: set XDG_CACHE_HOME to a "
             "world-accessible directory"
         ) from error
-    return _CACHE_OF_ROOT
+    return _ROOT_CACHE_DIR
 
 
-def _packaged(major: int | None) -> Path | None:
+def _find_system_binaries(major: int | None) -> Path | None:
     """Return the system's `bin` directory for `major`, or for the newest supported version."""
-    installed = [int(path.name) for path in _PACKAGED.glob("*") if path.name.isdigit()]
-    suitable = [v for v in installed if v == major or (major is None and v >= OLDEST)]
-    directories = [_PACKAGED / str(v) / "bin" for v in sorted(suitable, reverse=True)]
+    installed = [int(path.name) for path in _SYSTEM_INSTALL_DIR.glob("*") if path.name.isdigit()]
+    suitable = [v for v in installed if v == major or (major is None and v >= OLDEST_MAJOR)]
+    directories = [_SYSTEM_INSTALL_DIR / str(v) / "bin" for v in sorted(suitable, reverse=True)]
     return next(filter(_can_run, directories), None)
 
 
 def _can_run(bin_dir: Path) -> bool:
     postgres = bin_dir / "postgres"
-    return postgres.exists() and server_can_reach(postgres)
+    return postgres.exists() and server_can_access(postgres)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from syncpoint.coordinator.model import Branch
 from syncpoint.participants.postgres.connection import ServerConnection
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 
 _BATCH = 10_000
 _LOST = (
@@ -25,11 +25,11 @@ async def find_lost(connection: ServerConnection, branches: Sequence[Branch]) ->
     Raises:
         DatabaseUnavailable: The server did not answer.
     """
-    server = connection.greeting
+    server = connection.server_info
     by_xid = {
         token.xid8: branch
         for branch in branches
-        if (token := BranchToken.decode(branch.token)) is not None
+        if (token := PostgresBranchToken.decode(branch.token)) is not None
         and token.xid8
         and token.system_identifier == server.system_identifier
         and token.timeline < server.timeline
@@ -37,7 +37,7 @@ async def find_lost(connection: ServerConnection, branches: Sequence[Branch]) ->
     xids, lost = sorted(by_xid), []
     for start in range(0, len(xids), _BATCH):
         batch = ",".join(map(str, xids[start : start + _BATCH]))
-        reply = await connection.ask(_LOST.format(batch).encode())
+        reply = await connection.execute(_LOST.format(batch).encode())
         if not reply.succeeded:
             raise DatabaseUnavailable(f"could not look up transactions after a promotion: {reply}")
         lost += [by_xid[int(xid)] for (xid,) in reply.rows if xid]

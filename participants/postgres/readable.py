@@ -16,26 +16,30 @@ from sqlalchemy import Column, Connection, event, inspect, select, tuple_
 from sqlalchemy.orm import ColumnProperty, InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-ROWS_AT_ONCE = 1000
+LOAD_BATCH_SIZE = 1000
 
 
-def load_what_the_server_has_set(session: Session, connection: Connection) -> None:
+def load_server_generated(session: Session, connection: Connection) -> None:
     """Load attributes that a flush has expired, such as those with `onupdate=func.now()`."""
     by_mapper: dict[Mapper[Any], list[InstanceState[Any]]] = {}
-    for state in _states(session):
+    for state in _instance_states(session):
         if state.expired_attributes and not state.expired:
             by_mapper.setdefault(state.mapper, []).append(state)
     for mapper, states in by_mapper.items():
-        for start in range(0, len(states), ROWS_AT_ONCE):
-            _load(mapper, states[start : start + ROWS_AT_ONCE], connection)
+        for start in range(0, len(states), LOAD_BATCH_SIZE):
+            _load_batch(mapper, states[start : start + LOAD_BATCH_SIZE], connection)
 
 
-def _load(mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Connection) -> None:
+def _load_batch(
+    mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Connection
+) -> None:
     names = set().union(*(state.expired_attributes for state in states))
     columns = {
         attribute.key: attribute.columns[0]
         for attribute in mapper.column_attrs
-        if attribute.key in names and isinstance(attribute, ColumnProperty) and _is_plain(attribute)
+        if attribute.key in names
+        and isinstance(attribute, ColumnProperty)
+        and _is_table_column(attribute)
     }
     if not columns:
         return
@@ -49,18 +53,18 @@ def _load(mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Con
                 set_committed_value(state.obj(), name, value)
 
 
-def _is_plain(attribute: ColumnProperty[Any]) -> bool:
+def _is_table_column(attribute: ColumnProperty[Any]) -> bool:
     return isinstance(attribute.columns[0], Column)
 
 
-def is_read_without_asking(session: Session) -> bool:
+def has_pydantic_objects(session: Session) -> bool:
     """Return True if the session has SQLModel objects, whose serializer never lazy-loads."""
     return any(
         hasattr(instance, "__pydantic_serializer__") for instance in session.identity_map.values()
     )
 
 
-def commit_readable(session: Session) -> None:
+def commit_without_expiry(session: Session) -> None:
     """Commit, and defer the expiry of objects until the session is next used."""
     expires = session.expire_on_commit
     session.expire_on_commit = False
@@ -69,33 +73,33 @@ def commit_readable(session: Session) -> None:
     finally:
         session.expire_on_commit = expires
     if expires:
-        if session not in _kept:
-            event.listen(session, "after_begin", read_anew)
-        _kept[session] = list(_states(session))
-        vars(session)["get"] = partial(_get, session)
+        if session not in _deferred_expiry:
+            event.listen(session, "after_begin", expire_deferred)
+        _deferred_expiry[session] = list(_instance_states(session))
+        vars(session)["get"] = partial(_expire_and_get, session)
 
 
-def read_anew(session: Session, *_: object) -> None:
+def expire_deferred(session: Session, *_: object) -> None:
     """Expire the objects that the last commit left loaded, since they may be stale."""
-    deferred = _kept.get(session)
+    deferred = _deferred_expiry.get(session)
     if not deferred:
         return
     vars(session).pop("get", None)
-    _kept[session] = []
+    _deferred_expiry[session] = []
     for state in deferred:
         if state.session is session and not state.modified:
             session.expire(state.obj())
 
 
-def _get(session: Session, *args: Any, **options: Any) -> Any:
+def _expire_and_get(session: Session, *args: Any, **options: Any) -> Any:
     """Replace `Session.get`, which fires no `after_begin` for an object that it has cached."""
-    read_anew(session)
+    expire_deferred(session)
     return session.get(*args, **options)
 
 
-_kept: WeakKeyDictionary[Session, list[InstanceState[Any]]] = WeakKeyDictionary()
+_deferred_expiry: WeakKeyDictionary[Session, list[InstanceState[Any]]] = WeakKeyDictionary()
 """The objects that a commit would have expired."""
 
 
-def _states(session: Session) -> Iterator[InstanceState[Any]]:
+def _instance_states(session: Session) -> Iterator[InstanceState[Any]]:
     return (inspect(instance) for instance in session.identity_map.values())

@@ -21,11 +21,11 @@ class DatabaseUnavailable(TransactionError):
     """
 
 
-class Silence(DatabaseUnavailable):
+class ServerUnresponsive(DatabaseUnavailable):
     """The server accepts connections but does not respond, like an exhausted pooler."""
 
 
-class Reply(msgspec.Struct, frozen=True):
+class PostgresReply(msgspec.Struct, frozen=True):
     """The server's response to one message, or the lack of a response.
 
     Attributes:
@@ -56,16 +56,16 @@ class Reply(msgspec.Struct, frozen=True):
         return self.message or self.tag or "no answer"
 
 
-class Meaning(StrEnum):
+class ResponseClass(StrEnum):
     """The meaning of a response for the commit protocol."""
 
     DONE = "done"
-    NO = "no"
+    REJECTED = "no"
     IN_DOUBT = "in doubt"
     GONE = "gone"
-    SOON = "retry soon"
-    SLOWLY = "retry slowly: a person has to change something"
-    BUG = "bug"
+    RETRY = "retry soon"
+    MISCONFIGURED = "retry slowly: a person has to change something"
+    UNEXPECTED = "bug"
 
 
 PREPARED_TAG = "PREPARE TRANSACTION"
@@ -86,13 +86,13 @@ _RETRYABLE = {
 _CONFIGURATION = {"42501", "0A000", "3D000"}
 # Messages of permanent login failures. libpq provides no SQLSTATE for them. In another locale they
 # are treated as an outage, which is also retried.
-_REFUSALS = (
+_LOGIN_REJECTIONS = (
     "password authentication failed", "no pg_hba.conf entry", "pg_hba.conf rejects", "role ",
     "database ", "permission denied",
 )  # fmt: skip
-_NOT_YET = "is not currently accepting connections"
-_FULL = ("too many clients", "remaining connection slots", "too many connections")
-_FULL_POOLERS = (
+_NOT_ACCEPTING = "is not currently accepting connections"
+_SERVER_FULL_MESSAGES = ("too many clients", "remaining connection slots", "too many connections")
+_POOLER_FULL_MESSAGES = (
     "no more connections allowed", "query_wait_timeout",  # pgbouncer
     "too many active clients", "failed to get remote server connection",  # Odyssey
     "could not get connection from the pool",  # PgCat
@@ -106,25 +106,31 @@ def is_retryable(sqlstate: str) -> bool:
     return sqlstate in _RETRYABLE or sqlstate.startswith("08")
 
 
-def is_configuration(sqlstate: str) -> bool:
+def is_configuration_error(sqlstate: str) -> bool:
     """Return True if the statement cannot succeed until an operator acts."""
     return sqlstate in _CONFIGURATION or sqlstate.startswith("28")
 
 
-def is_refusal(message: str) -> bool:
+def is_login_rejected(message: str) -> bool:
     """Return True if a connection error will persist until an operator acts."""
     _, fatal, reason = message.partition("FATAL:")
-    return bool(fatal) and reason.strip().startswith(_REFUSALS) and _NOT_YET not in reason
+    return (
+        bool(fatal)
+        and reason.strip().startswith(_LOGIN_REJECTIONS)
+        and _NOT_ACCEPTING not in reason
+    )
 
 
-def is_full(message: str) -> bool:
+def is_connection_limit(message: str) -> bool:
     """Return True if a connection error reports a connection limit (SQLSTATE 53300)."""
-    return any(fragment in message for fragment in _FULL) or is_full_pooler(message)
+    return any(fragment in message for fragment in _SERVER_FULL_MESSAGES) or is_pooler_exhausted(
+        message
+    )
 
 
-def is_full_pooler(message: str) -> bool:
+def is_pooler_exhausted(message: str) -> bool:
     """Return True if a pooler reports that it is out of server or client connections."""
-    return any(fragment in message for fragment in _FULL_POOLERS)
+    return any(fragment in message for fragment in _POOLER_FULL_MESSAGES)
 
 
 def is_replication_warning(sqlstate: str, source_file: str) -> bool:
@@ -136,41 +142,45 @@ def is_replication_warning(sqlstate: str, source_file: str) -> bool:
     return sqlstate == _WARNING and source_file.endswith("syncrep.c")
 
 
-def read_prepare(reply: Reply) -> Meaning:
+def classify_prepare(reply: PostgresReply) -> ResponseClass:
     """Classify the reply to PREPARE TRANSACTION; after IN_DOUBT the branch may be prepared."""
     if not reply.connected or reply.sqlstate in _SHUTDOWN:
-        return Meaning.IN_DOUBT
+        return ResponseClass.IN_DOUBT
     if reply.sqlstate == DUPLICATE_OBJECT:
-        return Meaning.BUG
+        return ResponseClass.UNEXPECTED
     if reply.sqlstate or reply.tag == "ROLLBACK":
-        return Meaning.NO
+        return ResponseClass.REJECTED
     if reply.tag != PREPARED_TAG:
-        return Meaning.BUG
+        return ResponseClass.UNEXPECTED
     # If unconfirmed, a promoted standby would not have the branch, so it must not vote yes.
-    return Meaning.NO if reply.replication_unconfirmed else Meaning.DONE
+    return ResponseClass.REJECTED if reply.replication_unconfirmed else ResponseClass.DONE
 
 
-def read_finish(reply: Reply, expected_tag: str) -> Meaning:
+def classify_completion(reply: PostgresReply, expected_tag: str) -> ResponseClass:
     """Classify the reply to COMMIT or ROLLBACK PREPARED; after GONE, check the xid's status."""
     if not reply.connected:
-        return Meaning.SOON
+        return ResponseClass.RETRY
     if not reply.sqlstate:
-        return Meaning.DONE if reply.tag == expected_tag else Meaning.BUG
+        return ResponseClass.DONE if reply.tag == expected_tag else ResponseClass.UNEXPECTED
     if reply.sqlstate == UNDEFINED_OBJECT:
-        return Meaning.GONE
-    return Meaning.SLOWLY if is_configuration(reply.sqlstate) else Meaning.SOON
+        return ResponseClass.GONE
+    return (
+        ResponseClass.MISCONFIGURED
+        if is_configuration_error(reply.sqlstate)
+        else ResponseClass.RETRY
+    )
 
 
-def read_commit(reply: Reply) -> Meaning:
+def classify_commit(reply: PostgresReply) -> ResponseClass:
     """Classify the reply to the COMMIT of an unprepared branch."""
     if not reply.connected or reply.sqlstate in _SHUTDOWN:
-        return Meaning.IN_DOUBT
+        return ResponseClass.IN_DOUBT
     if reply.sqlstate or reply.tag == "ROLLBACK":
-        return Meaning.NO
-    return Meaning.DONE if reply.tag == "COMMIT" else Meaning.BUG
+        return ResponseClass.REJECTED
+    return ResponseClass.DONE if reply.tag == "COMMIT" else ResponseClass.UNEXPECTED
 
 
-def is_refusal_elsewhere(reply: Reply) -> bool:
+def is_foreign_rejection(reply: PostgresReply) -> bool:
     """Return True if a foreign server rejected the commit and so has rolled back.
 
     A foreign server whose connection was lost may have committed.
@@ -179,7 +189,7 @@ def is_refusal_elsewhere(reply: Reply) -> bool:
     return reply.raised_in.startswith("pgfdw_") and not lost
 
 
-class Fate(StrEnum):
+class XactStatus(StrEnum):
     """The status of an xid, as `pg_xact_status` reports it.
 
     Two values are inferred locally. LOST: the server never had the transaction and may have reused
@@ -194,7 +204,7 @@ class Fate(StrEnum):
     UNPROVEN = "unproven"
 
 
-def read_fate(reply: Reply) -> Fate:
+def parse_xact_status(reply: PostgresReply) -> XactStatus:
     """Parse `pg_xact_status`; UNKNOWN if the xid is too old (NULL) or unassigned (22023)."""
     value = reply.rows[0][0] if reply.succeeded and reply.rows else None
-    return Fate(value) if value in set(Fate) else Fate.UNKNOWN
+    return XactStatus(value) if value in set(XactStatus) else XactStatus.UNKNOWN

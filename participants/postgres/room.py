@@ -12,66 +12,68 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import monotonic
 
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 
-ONE_MORE_SECONDS = 2.0
+GROWTH_INTERVAL = 2.0
 """Seconds per increase of the limit after a rejected connection."""
 
-SILENCE_SECONDS = 0.5
+POOLER_RESPONSE_THRESHOLD = 0.5
 """A pooler with a free backend responds within this many seconds."""
 
-ONE_MORE_AFTER_SILENCE = 10.0
+EXHAUSTED_POOLER_GROWTH_INTERVAL = 10.0
 """Longer, because one connection too many can make several processes wait for each other."""
 
-FIRST_OF_POOLER = 8
+INITIAL_POOLER_LIMIT = 8
 """Enough to keep a process busy; two such processes fit PgBouncer's default pool of 20."""
 
-ONE_MORE_AT_FIRST = 0.5
+INITIAL_GROWTH_INTERVAL = 0.5
 
 
-class Room:
+class ConnectionCapacity:
     """Adaptive limit on concurrent connections, up to `maximum`."""
 
     def __init__(self, maximum: int) -> None:
-        self._most = maximum
+        self._maximum = maximum
         self._known = maximum
         """The limit observed at `_known_at`. It grows by one every `_growth_interval` seconds."""
         self._known_at = 0.0
-        self._pause = ONE_MORE_SECONDS
+        self._growth_interval = GROWTH_INTERVAL
 
     @property
-    def at_once(self) -> int:
+    def limit(self) -> int:
         """The current number of concurrent connections allowed; at least one."""
-        growth = int((monotonic() - self._known_at) / self._pause)
-        return max(1, min(self._known + growth, self._most))
+        growth = int((monotonic() - self._known_at) / self._growth_interval)
+        return max(1, min(self._known + growth, self._maximum))
 
     @property
-    def is_silent(self) -> bool:
+    def is_pooler_exhausted(self) -> bool:
         """True if a pooler recently had no free backend."""
-        return self._pause == ONE_MORE_AFTER_SILENCE and self.at_once < self._most
+        return (
+            self._growth_interval == EXHAUSTED_POOLER_GROWTH_INTERVAL and self.limit < self._maximum
+        )
 
-    def begin_slowly(self) -> None:
+    def start_slowly(self) -> None:
         """Start with a low limit, because other processes may already use the pooler."""
-        self._is_for(min(self._most, FIRST_OF_POOLER), ONE_MORE_AT_FIRST)
+        self._set_limit(min(self._maximum, INITIAL_POOLER_LIMIT), INITIAL_GROWTH_INTERVAL)
 
-    def refused(self, in_use: int) -> None:
+    def record_rejection(self, in_use: int) -> None:
         """Lower the limit to the connections in use, after the server rejected another."""
-        self._is_for(in_use, ONE_MORE_SECONDS)
+        self._set_limit(in_use, GROWTH_INTERVAL)
 
     @contextmanager
-    def expecting(self, in_use: Callable[[], int]) -> Iterator[None]:
+    def detect_exhaustion(self, in_use: Callable[[], int]) -> Iterator[None]:
         """Lower the limit to `in_use()` if the block's request to a pooler is slow to return."""
         loop, key = asyncio.get_running_loop(), object()
 
         def silent() -> None:
-            self._is_for(in_use(), ONE_MORE_AFTER_SILENCE)
+            self._set_limit(in_use(), EXHAUSTED_POOLER_GROWTH_INTERVAL)
 
-        timer = alarm_of(loop)
-        timer.set(key, loop.time() + SILENCE_SECONDS, silent)
+        timer = get_deadline_timer(loop)
+        timer.set(key, loop.time() + POOLER_RESPONSE_THRESHOLD, silent)
         try:
             yield
         finally:
             timer.clear(key)
 
-    def _is_for(self, count: int, interval: float) -> None:
-        self._known, self._known_at, self._pause = count, monotonic(), interval
+    def _set_limit(self, count: int, interval: float) -> None:
+        self._known, self._known_at, self._growth_interval = count, monotonic(), interval

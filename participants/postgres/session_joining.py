@@ -25,28 +25,32 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres import sqlalchemy_compat
 from syncpoint.participants.postgres.readable import (
-    commit_readable,
-    is_read_without_asking,
-    read_anew,
+    commit_without_expiry,
+    expire_deferred,
+    has_pydantic_objects,
 )
-from syncpoint.participants.postgres.session_views import refusal_of
-from syncpoint.participants.postgres.sessions import dialect_problem, other_database, prepare
+from syncpoint.participants.postgres.session_views import forbidden_method_error
+from syncpoint.participants.postgres.sessions import (
+    find_dialect_problem,
+    flush_for_commit,
+    wrong_database_error,
+)
 
 OWNER = "SQLAlchemy"
 """Names the framework that rolls the psycopg connection back during its error handling."""
 
-_OPEN = (
+_OPEN_TRANSACTION = (
     "has an open transaction, whose work so far would not be part of this one: commit it, or "
     "enlist before its first statement"
 )
-_UNSEEN = (
+_UNTRACKED_TRANSACTION = (
     "has an open transaction of which SQLAlchemy knows nothing, begun by a listener of its engine "
     "or on its raw connection: call begin() and then commit() on the Connection first"
 )
 
 
 @asynccontextmanager
-async def joining(
+async def enlist_async(
     candidate: object, transaction: GlobalTransaction
 ) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
     """Set up an AsyncSession or AsyncConnection for a branch, and yield its psycopg connection.
@@ -58,15 +62,15 @@ async def joining(
     Raises:
         ConfigurationError: The candidate cannot be enlisted.
     """
-    target = _target_of_async(candidate)
-    if (enlisted := _taking_part(target, transaction)) is not None:
+    target = _unwrap_async(candidate)
+    if (enlisted := _find_enlisted(target, transaction)) is not None:
         yield enlisted.driver
         return
-    enlisted = await greenlet_spawn(_guest_of, target, transaction)
+    enlisted = await greenlet_spawn(_create_enlisted, target, transaction)
     try:
         yield enlisted.driver
     except BaseException:
-        await greenlet_spawn(enlisted.leave)
+        await greenlet_spawn(enlisted.restore)
         raise
 
     async def flush() -> None:
@@ -80,7 +84,7 @@ async def joining(
 
 
 @contextmanager
-def joining_blocking(
+def enlist_blocking(
     candidate: object, transaction: GlobalTransaction
 ) -> Iterator[psycopg.Connection[Any]]:
     """Like `enlist_async`, for a Session or Connection."""
@@ -90,20 +94,20 @@ def joining_blocking(
             f"{type(target).__name__} is asynchronous: enlist it with `await "
             "participant.enlist(...)` in an asynchronous function"
         )
-    if (enlisted := _taking_part(target, transaction)) is not None:
+    if (enlisted := _find_enlisted(target, transaction)) is not None:
         yield enlisted.driver
         return
-    enlisted = _guest_of(target, transaction)
+    enlisted = _create_enlisted(target, transaction)
     try:
         yield enlisted.driver
     except BaseException:
-        enlisted.leave()
+        enlisted.restore()
         raise
     transaction.before_commit(enlisted.prepare_commit)
     transaction.after_end(enlisted.end)
 
 
-def _target_of_async(candidate: object) -> object:
+def _unwrap_async(candidate: object) -> object:
     if isinstance(candidate, async_scoped_session):
         candidate = candidate()
     if isinstance(candidate, AsyncSession):
@@ -123,7 +127,7 @@ def _target_of_async(candidate: object) -> object:
     return candidate
 
 
-class _Guest:
+class _EnlistedConnection:
     """An enlisted SQLAlchemy object with shadowed methods; `driver` is its psycopg connection."""
 
     def __init__(
@@ -132,7 +136,7 @@ class _Guest:
         connection: Connection,
         transaction: GlobalTransaction,
     ) -> None:
-        self.driver: Any = _driver_at_rest(connection, type(target).__name__)
+        self.driver: Any = _get_idle_driver(connection, type(target).__name__)
         self.transaction = transaction
         self._connection = connection
         self._target = target
@@ -141,15 +145,15 @@ class _Guest:
         self._shadow("close", self._close_later)
         self._shadow("invalidate", self._invalidate)
         for method_name in ("commit", "rollback"):
-            self._shadow(method_name, _refusing(f"{method_name}()", type(target).__name__))
-        _guests[target] = self
+            self._shadow(method_name, _forbidden_method(f"{method_name}()", type(target).__name__))
+        _enlisted[target] = self
 
-    def leave(self) -> None:
+    def restore(self) -> None:
         """Remove the shadowing methods from the user's object."""
         for name in self._shadowed:
             vars(self._target).pop(name, None)
         self._shadowed.clear()
-        _guests.pop(self._target, None)
+        _enlisted.pop(self._target, None)
         if self.driver.closed and not self._connection.closed:
             self._connection.invalidate()  # or its pool would log a failed rollback
 
@@ -161,13 +165,13 @@ class _Guest:
         transaction = self._connection.get_transaction()
         try:
             if transaction is not None:
-                with _silent(self.driver):
+                with _suppress_commit_and_rollback(self.driver):
                     if outcome is Outcome.COMMITTED:
                         transaction.commit()
                     else:
                         transaction.rollback()
         finally:
-            self.leave()
+            self.restore()
         if self._wants_close:
             self._target.close()
 
@@ -182,75 +186,73 @@ class _Guest:
     def _invalidate(self, exception: BaseException | None = None) -> None:
         """Allow only SQLAlchemy's own invalidation, as after a cancelled statement."""
         if exception is None:
-            raise refusal_of("invalidate()", type(self._target).__name__)
+            raise forbidden_method_error("invalidate()", type(self._target).__name__)
         Connection.invalidate(self._connection, exception)
 
 
-class _GuestSession(_Guest):
+class _EnlistedSession(_EnlistedConnection):
     """An enlisted session, bound to one connection until the transaction ends."""
 
     def __init__(self, session: Session, transaction: GlobalTransaction) -> None:
-        bind = _bind_of(session)
+        bind = _get_idle_bind(session)
         self._session = session
-        self._is_borrowed = isinstance(bind, Engine)
+        self._owns_connection = isinstance(bind, Engine)
         connection = bind.connect() if isinstance(bind, Engine) else bind
         try:
-            if self._is_borrowed and _has_begun(connection):
+            if self._owns_connection and _has_begun(connection):
                 connection.connection.commit()  # commit a listener's work
             super().__init__(session, connection, transaction)
         except BaseException:
-            if self._is_borrowed:
+            if self._owns_connection:
                 connection.close()
             raise
-        read_anew(session)
-        self._find = session.get_bind
+        expire_deferred(session)
+        self._original_get_bind = session.get_bind
         self._shadow("get_bind", self._get_bind)
-        self._shadow("reset", _refusing("reset()", "Session"))
+        self._shadow("reset", _forbidden_method("reset()", "Session"))
 
-    def leave(self) -> None:
-        super().leave()
-        if self._is_borrowed:
+    def restore(self) -> None:
+        super().restore()
+        if self._owns_connection:
             self._connection.close()
 
     def prepare_commit(self) -> None:
-        prepare(self._session, None if self._can_ask_later else self._connection)
+        flush_for_commit(self._session, None if self._can_lazy_load else self._connection)
 
     @property
-    def _can_ask_later(self) -> bool:
+    def _can_lazy_load(self) -> bool:
         """True if expired attributes can still be loaded on access after the commit."""
         is_synchronous = isinstance(self.driver, psycopg.Connection)
-        return (
-            is_synchronous and not self._wants_close and not is_read_without_asking(self._session)
-        )
+        return is_synchronous and not self._wants_close and not has_pydantic_objects(self._session)
 
     def end(self, outcome: Outcome) -> None:
         session = self._session
         try:
-            with _silent(self.driver):
+            with _suppress_commit_and_rollback(self.driver):
                 if outcome is not Outcome.COMMITTED:
                     Session.rollback(session)
-                elif self._can_ask_later:
+                elif self._can_lazy_load:
                     Session.commit(session)
                 else:
-                    commit_readable(session)
+                    commit_without_expiry(session)
         finally:
-            self.leave()
+            self.restore()
         if self._wants_close:
             session.close()
 
     def _get_bind(self, *args: Any, **options: Any) -> Connection:
-        bind = self._find(*args, **options)
+        bind = self._original_get_bind(*args, **options)
         if bind.engine.pool is not self._connection.engine.pool:
-            raise other_database(bind.engine)
+            raise wrong_database_error(bind.engine)
         return self._connection
 
 
-_guests: WeakKeyDictionary[Session | Connection, _Guest] = WeakKeyDictionary()
+_enlisted: WeakKeyDictionary[Session | Connection, _EnlistedConnection] = WeakKeyDictionary()
 """The objects that are enlisted in an active transaction."""
 
 
-def _taking_part(target: object, transaction: GlobalTransaction) -> _Guest | None:
-    enlisted = _guests.get(target) if isinstance(target, Session | Connection) else None
+def _find_enlisted(target: object, transaction: GlobalTransaction) -> _EnlistedConnection | None:
+    enlisted = _enlisted.get(target) if isinstance(target, Session | Connection) else None
     if enlisted is not None and enlisted.transaction is not transaction:
         raise TransactionError(
             f"the {type(target).__name__} is already enlisted in another transaction: give each "
@@ -259,23 +261,23 @@ def _taking_part(target: object, transaction: GlobalTransaction) -> _Guest | Non
     return enlisted
 
 
-def _guest_of(target: object, transaction: GlobalTransaction) -> _Guest:
+def _create_enlisted(target: object, transaction: GlobalTransaction) -> _EnlistedConnection:
     if isinstance(target, Session):
-        return _GuestSession(target, transaction)
+        return _EnlistedSession(target, transaction)
     if isinstance(target, Connection):
         _check_engine(target.engine, target)
-        return _Guest(target, target, transaction)
+        return _EnlistedConnection(target, target, transaction)
     raise ConfigurationError(
         f"{type(target).__name__} cannot be enlisted: give a connection or session of SQLAlchemy, "
         "or a connection of psycopg"
     )
 
 
-def _bind_of(session: Session) -> Engine | Connection:
+def _get_idle_bind(session: Session) -> Engine | Connection:
     transaction = session.get_transaction()
     has_begun = transaction is not None and sqlalchemy_compat.has_connection(transaction)
     if has_begun or session.in_nested_transaction():
-        raise ConfigurationError(f"the {type(session).__name__} {_OPEN}")
+        raise ConfigurationError(f"the {type(session).__name__} {_OPEN_TRANSACTION}")
     if session.twophase:
         raise ConfigurationError(
             "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
@@ -289,16 +291,18 @@ def _bind_of(session: Session) -> Engine | Connection:
         ) from error
     _check_engine(bind.engine, session)
     if isinstance(bind, Connection) and bind.in_transaction():
-        raise ConfigurationError(f"the Connection to which the session is bound {_OPEN}")
+        raise ConfigurationError(
+            f"the Connection to which the session is bound {_OPEN_TRANSACTION}"
+        )
     return bind
 
 
 def _check_engine(engine: Engine, target: object) -> None:
-    if problem := dialect_problem(engine):
+    if problem := find_dialect_problem(engine):
         raise ConfigurationError(f"the {type(target).__name__} cannot be enlisted: {problem}")
 
 
-def _driver_at_rest(connection: Connection, object_name: str) -> Any:
+def _get_idle_driver(connection: Connection, object_name: str) -> Any:
     """Return the underlying psycopg connection; raise unless it is open and idle."""
     if connection.closed or connection.invalidated:
         raise ConfigurationError(f"the connection of the {object_name} is closed: make a new one")
@@ -310,7 +314,7 @@ def _driver_at_rest(connection: Connection, object_name: str) -> Any:
             "enlist one without"
         )
     if _has_begun(connection):
-        problem = _OPEN if connection.in_transaction() else _UNSEEN
+        problem = _OPEN_TRANSACTION if connection.in_transaction() else _UNTRACKED_TRANSACTION
         raise ConfigurationError(f"the {object_name} {problem}")
     return driver
 
@@ -322,7 +326,7 @@ def _has_begun(connection: Connection) -> bool:
 
 
 @contextmanager
-def _silent(driver: BaseConnection[Any]) -> Iterator[None]:
+def _suppress_commit_and_rollback(driver: BaseConnection[Any]) -> Iterator[None]:
     """Make the connection's `commit` and `rollback` no-ops for the duration of the block."""
     attributes = vars(driver)
     previous = {name: attributes.get(name) for name in ("commit", "rollback")}
@@ -345,8 +349,8 @@ def _silent(driver: BaseConnection[Any]) -> Iterator[None]:
                 attributes[name] = method
 
 
-def _refusing(method: str, object_name: str) -> Callable[..., NoReturn]:
+def _forbidden_method(method: str, object_name: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise refusal_of(method, object_name)
+        raise forbidden_method_error(method, object_name)
 
     return refuse

@@ -21,13 +21,13 @@ from sqlalchemy.exc import DBAPIError
 
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.participants.postgres import sqlalchemy_compat, statements
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
-from syncpoint.participants.postgres.lease import Lease
-from syncpoint.participants.postgres.leased import refuse_autocommit
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
+from syncpoint.participants.postgres.leased import reject_autocommit
 
-AnyLease = Lease[Any] | BlockingLease[Any]
+AnyManagedConnection = ManagedAsyncConnection[Any] | ManagedSyncConnection[Any]
 
-INSTEAD = {
+FORBIDDEN_METHOD_HINTS = {
     "commit()": "returning from the transactional function commits",
     "rollback()": "raise an exception, or use begin_nested() for a savepoint",
     "close()": "it is closed when the transaction ends",
@@ -38,13 +38,14 @@ INSTEAD = {
 }
 
 
-def refusal_of(method: str, object_name: str = "session") -> TransactionError:
+def forbidden_method_error(method: str, object_name: str = "session") -> TransactionError:
     return TransactionError(
-        f"{method} on a {object_name} of a global transaction is not possible: {INSTEAD[method]}"
+        f"{method} on a {object_name} of a global transaction is not possible: "
+        f"{FORBIDDEN_METHOD_HINTS[method]}"
     )
 
 
-class Proxied(sqlalchemy_compat.UnpooledConnection):
+class DBAPIProxy(sqlalchemy_compat.UnpooledConnection):
     """Pool proxy for a psycopg connection that has no pool; `driver` is `driver_connection`."""
 
     def __init__(self, adapted: DBAPIConnection, driver: BaseConnection[Any]) -> None:
@@ -85,12 +86,12 @@ class Proxied(sqlalchemy_compat.UnpooledConnection):
         return cast(DBAPIConnection, self.dbapi_connection)
 
 
-class ProxiedLease(Proxied):
+class ManagedDBAPIProxy(DBAPIProxy):
     """Pool proxy for a managed connection, which guards the transaction until `end`."""
 
-    def __init__(self, adapted: DBAPIConnection, managed: AnyLease) -> None:
+    def __init__(self, adapted: DBAPIConnection, managed: AnyManagedConnection) -> None:
         super().__init__(adapted, managed)
-        self._lease = managed
+        self._managed = managed
         self._is_over = False
 
     def end(self) -> None:
@@ -99,113 +100,115 @@ class ProxiedLease(Proxied):
 
     def commit(self) -> None:
         if not self._is_over:
-            raise refusal_of("commit()", "connection")
+            raise forbidden_method_error("commit()", "connection")
 
     def rollback(self) -> None:
-        self._condemn("rolled back its work")
+        self._mark_rollback_only("rolled back its work")
 
     def close(self) -> None:
         """Do nothing: the connection is released when its transaction ends."""
 
     def detach(self) -> NoReturn:
-        raise refusal_of("close()", "connection")
+        raise forbidden_method_error("close()", "connection")
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
         super().invalidate(e, soft)
-        self._condemn("gave its connection up")
+        self._mark_rollback_only("gave its connection up")
 
-    def _condemn(self, action: str) -> None:
+    def _mark_rollback_only(self, action: str) -> None:
         if self._is_over:
             return
         error = sys.exc_info()[1]
         cause = error.orig if isinstance(error, DBAPIError) else error
         suffix = "" if cause is None else f" after {type(cause).__name__}: {one_line(cause)}"
-        self._lease.condemn(f"SQLAlchemy {action} on {self._lease.terms.participant}{suffix}")
+        self._managed.mark_rollback_only(
+            f"SQLAlchemy {action} on {self._managed.terms.participant}{suffix}"
+        )
 
 
-class LeasedConnection(sqlalchemy_compat.PinnedConnection):
+class BranchConnection(sqlalchemy_compat.PinnedConnection):
     """The result of `session.connection()`, which rejects commit, rollback and close."""
 
     def commit(self) -> NoReturn:
-        raise refusal_of("commit()", "connection")
+        raise forbidden_method_error("commit()", "connection")
 
     def rollback(self) -> NoReturn:
-        raise refusal_of("rollback()", "connection")
+        raise forbidden_method_error("rollback()", "connection")
 
     def close(self) -> NoReturn:
-        raise refusal_of("close()", "connection")
+        raise forbidden_method_error("close()", "connection")
 
     def invalidate(self, exception: BaseException | None = None) -> None:
         if exception is None:
-            raise refusal_of("invalidate()", "connection")
+            raise forbidden_method_error("invalidate()", "connection")
         super().invalidate(exception)
 
     def __exit__(self, *_: object) -> None:
         """Do nothing: the transaction continues after the block."""
 
-    def close_for_good(self) -> None:
+    def close_permanently(self) -> None:
         super().close()
 
 
-class _View:
+class _DriverFacade:
     """The parts of a psycopg connection that the dialect uses, over a managed connection."""
 
     autocommit = False  # the dialect must never see autocommit on
 
-    def __init__(self, managed: AnyLease, dialect: Any) -> None:
-        self._lease: Any = managed
+    def __init__(self, managed: AnyManagedConnection, dialect: Any) -> None:
+        self._managed: Any = managed
         self._hstore = sqlalchemy_compat.hstore_type(dialect)
 
     def cursor(self, name: str = "") -> Any:
-        cursor = self._lease.cursor(name, row_factory=tuple_row)
+        cursor = self._managed.cursor(name, row_factory=tuple_row)
         if self._hstore is not None:  # the dialect relies on the type found at initialization
             register_hstore(self._hstore, cursor)
         return cursor
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._lease, name)
+        return getattr(self._managed, name)
 
 
-class AsyncView(_View):
+class AsyncDriverFacade(_DriverFacade):
     """Facade for the asynchronous dialect, which awaits setter methods."""
 
     async def set_autocommit(self, value: bool) -> None:
-        refuse_autocommit(value)
+        reject_autocommit(value)
 
     async def set_isolation_level(self, value: IsolationLevel | None) -> None:
-        await self._lease.execute(statements.set_isolation_level(value))
+        await self._managed.execute(statements.set_isolation_level(value))
 
     async def set_read_only(self, value: bool | None) -> None:
-        await self._lease.execute(statements.set_read_only(value))
+        await self._managed.execute(statements.set_read_only(value))
 
     async def set_deferrable(self, value: bool | None) -> None:
-        await self._lease.execute(statements.set_deferrable(value))
+        await self._managed.execute(statements.set_deferrable(value))
 
 
-class BlockingView(_View):
+class SyncDriverFacade(_DriverFacade):
     """Facade for the synchronous dialect, which assigns to attributes."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         match name:
             case "autocommit":
-                refuse_autocommit(value)
+                reject_autocommit(value)
             case "isolation_level":
-                self._lease.execute(statements.set_isolation_level(value))
+                self._managed.execute(statements.set_isolation_level(value))
             case "read_only":
-                self._lease.execute(statements.set_read_only(value))
+                self._managed.execute(statements.set_read_only(value))
             case "deferrable":
-                self._lease.execute(statements.set_deferrable(value))
+                self._managed.execute(statements.set_deferrable(value))
             case _:
                 super().__setattr__(name, value)
 
 
-async def give(connection: Any) -> Any:
+async def _return_connection(connection: Any) -> Any:
     return connection
 
 
-def adapted(engine: Engine, connection: Any) -> DBAPIConnection:
+def adapt_connection(engine: Engine, connection: Any) -> DBAPIConnection:
     """Wrap a connection as the dialect's DBAPI connection. If async, call it in a greenlet."""
     dialect = engine.dialect
     if dialect.is_async:
-        return dialect.connect(async_creator_fn=partial(give, connection))
+        return dialect.connect(async_creator_fn=partial(_return_connection, connection))
     return cast(DBAPIConnection, connection)

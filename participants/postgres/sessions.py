@@ -28,34 +28,34 @@ from sqlalchemy.util import greenlet_spawn
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.coordinator.transaction.unawaited import HandedOut
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 from syncpoint.participants.postgres import sqlalchemy_compat
-from syncpoint.participants.postgres.asking import remembered
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
+from syncpoint.participants.postgres.asking import track_methods
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.lease import Lease
-from syncpoint.participants.postgres.readable import load_what_the_server_has_set
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
+from syncpoint.participants.postgres.readable import load_server_generated
 from syncpoint.participants.postgres.session_views import (
-    AnyLease,
-    AsyncView,
-    BlockingView,
-    LeasedConnection,
-    Proxied,
-    ProxiedLease,
-    adapted,
-    refusal_of,
+    AnyManagedConnection,
+    AsyncDriverFacade,
+    BranchConnection,
+    DBAPIProxy,
+    ManagedDBAPIProxy,
+    SyncDriverFacade,
+    adapt_connection,
+    forbidden_method_error,
 )
 
 URL = "postgresql+psycopg://"
 
 
-def engine_problem(engine: object) -> str:
+def find_engine_problem(engine: object) -> str:
     """Return why an engine cannot be used and how to fix it, or an empty string.
 
     Only its dialect and options are used, so any pool class is acceptable.
     """
     if isinstance(engine, AsyncEngine):
-        return dialect_problem(engine.sync_engine)
+        return find_dialect_problem(engine.sync_engine)
     if not isinstance(engine, Engine):
         return (
             f"{type(engine).__name__} is no engine: give an Engine of create_engine() or an "
@@ -63,11 +63,12 @@ def engine_problem(engine: object) -> str:
         )
     if engine.dialect.is_async:
         return "it is the inner engine of an AsyncEngine: give the AsyncEngine itself"
-    return dialect_problem(engine)
+    return find_dialect_problem(engine)
 
 
-def dialect_problem(engine: Engine) -> str:
-    """Like `find_engine_problem`, for an `Engine` or the `sync_engine` of an `AsyncEngine`.
+def find_dialect_problem(engine: Engine) -> str:
+    """Like `find_engine_problem`, for an `TransactionEngine` or the `sync_engine` of an
+    `AsyncEngine`.
 
     Raises:
         ConfigurationError: The installed SQLAlchemy is not supported.
@@ -98,15 +99,15 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
     do instead; `begin_nested()` is a savepoint. Leaving a `with` block changes nothing.
     """
 
-    def __init__(self, bind: LeasedConnection, proxied: ProxiedLease, **options: Any) -> None:
+    def __init__(self, bind: BranchConnection, proxied: ManagedDBAPIProxy, **options: Any) -> None:
         super().__init__(bind, expire_on_commit=False, close_resets_only=False, **options)
-        self._leased = bind
+        self._branch_connection = bind
         self._proxied = proxied
         self._is_over = False
 
     def prepare_commit(self) -> None:
         """Flush the session; it sends no statement afterwards."""
-        prepare(self, self._leased)
+        flush_for_commit(self, self._branch_connection)
 
     def end(self, outcome: Outcome) -> None:
         """Apply the outcome to events and objects, and close the session permanently."""
@@ -118,30 +119,30 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
                 super().rollback()
         finally:
             super().close()
-            self._leased.close_for_good()
+            self._branch_connection.close_permanently()
             self._is_over = True
 
     def begin(self, nested: bool = False) -> SessionTransaction:
         if not nested:
-            raise self._refusal("begin()")
+            raise self._forbidden_error("begin()")
         return super().begin(nested=True)
 
     def commit(self) -> NoReturn:
-        raise self._refusal("commit()")
+        raise self._forbidden_error("commit()")
 
     def rollback(self) -> NoReturn:
-        raise self._refusal("rollback()")
+        raise self._forbidden_error("rollback()")
 
     def reset(self) -> NoReturn:
-        raise self._refusal("reset()")
+        raise self._forbidden_error("reset()")
 
     def invalidate(self) -> NoReturn:
-        raise self._refusal("invalidate()")
+        raise self._forbidden_error("invalidate()")
 
     def close(self) -> None:
         """Raise while the transaction is active; afterwards the session is already closed."""
         if not self._is_over:
-            raise self._refusal("close()")
+            raise self._forbidden_error("close()")
 
     def __exit__(
         self,
@@ -158,10 +159,10 @@ class BranchSession(sqlalchemy_compat.GuardedSession):
                 "inside a running transaction"
             )
 
-    def _refusal(self, method: str) -> TransactionError:
+    def _forbidden_error(self, method: str) -> TransactionError:
         if self._is_over:
             return TransactionError(f"{method} comes too late: the session's transaction is over")
-        return refusal_of(method)
+        return forbidden_method_error(method)
 
 
 class BranchAsyncSession(AsyncSession):
@@ -171,37 +172,37 @@ class BranchAsyncSession(AsyncSession):
     """
 
     sync_session_class = BranchSession
-    handed_out: HandedOut | None = None
+    handed_out: AwaitTracker | None = None
 
     async def __aexit__(self, type_: Any, value: Any, traceback: Any) -> None:
         """Do nothing: the transaction continues after the block."""
 
 
-_VERBS = [
+_TRACKED_METHODS = [
     name
     for name, method in vars(AsyncSession).items()
     if name[0] != "_" and inspect.iscoroutinefunction(method)
 ]
-for _verb, _method in remembered(AsyncSession, _VERBS, "handed_out").items():
+for _verb, _method in track_methods(AsyncSession, _TRACKED_METHODS, "handed_out").items():
     setattr(BranchAsyncSession, _verb, _method)
 
 
 @event.listens_for(BranchSession, "after_begin")
-def _refuse_other_connections(
+def _reject_other_connections(
     session: Session, transaction: SessionTransaction, connection: Connection
 ) -> None:
     if connection is not session.bind:
-        raise other_database(connection.engine)
+        raise wrong_database_error(connection.engine)
 
 
-def other_database(engine: Engine) -> TransactionError:
+def wrong_database_error(engine: Engine) -> TransactionError:
     return TransactionError(
         f"the session was led to {engine.url.render_as_string()}, which is not the "
         "database of its branch: ask the participant of that database for a session"
     )
 
 
-def prepare(session: Session, connection: Connection | None) -> None:
+def flush_for_commit(session: Session, connection: Connection | None) -> None:
     """Run SQLAlchemy's part of a commit: `before_commit`, savepoint release and flush.
 
     If `connection` is given, server-generated values are loaded too, because they cannot be loaded
@@ -212,10 +213,10 @@ def prepare(session: Session, connection: Connection | None) -> None:
     if session.is_active:
         sqlalchemy_compat.prepare_transaction(transaction)
         if connection is not None:
-            load_what_the_server_has_set(session, connection)
+            load_server_generated(session, connection)
 
 
-class Sessions:
+class BranchSessionFactory:
     """Factory of SQLAlchemy sessions for one open participant.
 
     `engine` supplies the dialect, events and options. For the other API, such as a synchronous
@@ -226,7 +227,7 @@ class Sessions:
 
     def __init__(self, participant: str, engine: Engine | AsyncEngine | None) -> None:
         self._participant = participant
-        self._given = engine
+        self._user_engine = engine
         self._async_engine: AsyncEngine | None = None
         self._engine: Engine | None = None
         self._async_lock = asyncio.Lock()
@@ -235,7 +236,7 @@ class Sessions:
 
     async def open_session(
         self,
-        managed: Lease[Any],
+        managed: ManagedAsyncConnection[Any],
         transaction: GlobalTransaction,
         connect: Callable[[], Awaitable[ServerConnection]],
     ) -> AsyncSession:
@@ -245,9 +246,9 @@ class Sessions:
         """
         async with self._async_lock:
             if self._async_engine is None:
-                self._async_engine = await self._set_up(connect)
+                self._async_engine = await self._set_up_async_engine(connect)
         engine = self._async_engine
-        session = await greenlet_spawn(_async_session, engine, managed)
+        session = await greenlet_spawn(_create_async_session, engine, managed)
 
         async def flush() -> None:
             await session.run_sync(cast(Any, BranchSession.prepare_commit))
@@ -261,42 +262,46 @@ class Sessions:
 
     def open_blocking_session(
         self,
-        managed: BlockingLease[Any],
+        managed: ManagedSyncConnection[Any],
         transaction: GlobalTransaction,
         connect: Callable[[], ServerConnection],
     ) -> Session:
         """Like `open_session`, for a synchronous transaction."""
         with self._lock:
             if self._engine is None:
-                engine: Engine = self._suitable(create_engine, is_async=False)
-                if _is_new(engine):
+                engine: Engine = self._select_engine(create_engine, is_async=False)
+                if _needs_initialization(engine):
                     spare = connect()
                     try:
-                        _initialise(engine, spare.raw)
+                        _initialize_dialect(engine, spare.raw)
                     finally:
                         spare.close()
                 self._engine = engine
-        session = _session(self._engine, BlockingView(managed, self._engine.dialect), managed)
+        session = _create_session(
+            self._engine, SyncDriverFacade(managed, self._engine.dialect), managed
+        )
         transaction.before_commit(session.prepare_commit)
         transaction.after_end(session.end)
         return session
 
-    async def _set_up(self, connect: Callable[[], Awaitable[ServerConnection]]) -> AsyncEngine:
-        engine: AsyncEngine = self._suitable(create_async_engine, is_async=True)
-        if _is_new(engine.sync_engine):
+    async def _set_up_async_engine(
+        self, connect: Callable[[], Awaitable[ServerConnection]]
+    ) -> AsyncEngine:
+        engine: AsyncEngine = self._select_engine(create_async_engine, is_async=True)
+        if _needs_initialization(engine.sync_engine):
             spare = await connect()
             try:
-                await greenlet_spawn(_initialise, engine.sync_engine, spare.raw)
+                await greenlet_spawn(_initialize_dialect, engine.sync_engine, spare.raw)
             finally:
                 spare.close()
         return engine
 
-    def _suitable(self, create: Callable[..., Any], *, is_async: bool) -> Any:
+    def _select_engine(self, create: Callable[..., Any], *, is_async: bool) -> Any:
         """Return the user's engine if it has the requested API, or else create one."""
-        user_engine = self._given
+        user_engine = self._user_engine
         if user_engine is None:
             return create(URL, poolclass=NullPool)
-        if problem := engine_problem(user_engine):
+        if problem := find_engine_problem(user_engine):
             raise ConfigurationError(f"participant {self._participant!r}: {problem}")
         if isinstance(user_engine, AsyncEngine) == is_async:
             return user_engine
@@ -308,26 +313,30 @@ class Sessions:
         )
 
 
-def _is_new(engine: Engine) -> bool:
+def _needs_initialization(engine: Engine) -> bool:
     """Return True if the engine has never connected, so its dialect is uninitialized."""
     return getattr(engine.dialect, "server_version_info", None) is None
 
 
-def _initialise(engine: Engine, raw: BaseConnection[Any]) -> None:
+def _initialize_dialect(engine: Engine, raw: BaseConnection[Any]) -> None:
     """Initialize the dialect, as an engine does on its first connection."""
-    connection = sqlalchemy_compat.setup_connection(engine, Proxied(adapted(engine, raw), raw))
+    connection = sqlalchemy_compat.setup_connection(
+        engine, DBAPIProxy(adapt_connection(engine, raw), raw)
+    )
     engine.dialect.initialize(connection)
 
 
-def _session(engine: Engine, view: object, managed: AnyLease) -> BranchSession:
-    proxied = ProxiedLease(adapted(engine, view), managed)
-    return BranchSession(LeasedConnection(engine, proxied), proxied=proxied)
+def _create_session(engine: Engine, view: object, managed: AnyManagedConnection) -> BranchSession:
+    proxied = ManagedDBAPIProxy(adapt_connection(engine, view), managed)
+    return BranchSession(BranchConnection(engine, proxied), proxied=proxied)
 
 
-def _async_session(engine: AsyncEngine, managed: AnyLease) -> BranchAsyncSession:
+def _create_async_session(engine: AsyncEngine, managed: AnyManagedConnection) -> BranchAsyncSession:
     synchronous = engine.sync_engine
-    proxied = ProxiedLease(adapted(synchronous, AsyncView(managed, synchronous.dialect)), managed)
-    connection = AsyncConnection(engine, LeasedConnection(synchronous, proxied))
+    proxied = ManagedDBAPIProxy(
+        adapt_connection(synchronous, AsyncDriverFacade(managed, synchronous.dialect)), managed
+    )
+    connection = AsyncConnection(engine, BranchConnection(synchronous, proxied))
     session = BranchAsyncSession(connection, proxied=proxied)
     session.handed_out = managed.terms.handed_out
     return session

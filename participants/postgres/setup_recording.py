@@ -15,7 +15,7 @@ from psycopg import BaseConnection, sql
 from syncpoint.participants.postgres import psycopg_compat
 
 
-class _Recorder:
+class _SetupRecorder:
     """Shadows `cursor` and `wait` on one connection object."""
 
     def __init__(self, connection: Any) -> None:
@@ -50,9 +50,9 @@ class _Recorder:
             self.record([template.strings, template.values])
 
 
-def _recorder(connection: object) -> _Recorder | None:
+def _recorder(connection: object) -> _SetupRecorder | None:
     recorder = getattr(vars(connection).get("cursor"), "__self__", None)
-    return recorder if isinstance(recorder, _Recorder) else None
+    return recorder if isinstance(recorder, _SetupRecorder) else None
 
 
 @lru_cache(maxsize=100)
@@ -75,7 +75,7 @@ def _recording_cursor_class(kind: Any) -> type:
 def start_recording(connection: BaseConnection[Any]) -> None:
     """Record the connection's statements until `stop_recording`. Idempotent."""
     if _recorder(connection) is None:
-        recorder = _Recorder(connection)
+        recorder = _SetupRecorder(connection)
         vars(connection).update(cursor=recorder.cursor, wait=recorder.wait)
 
 

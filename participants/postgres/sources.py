@@ -11,12 +11,12 @@ import psycopg
 from psycopg import AsyncConnection, BaseConnection, Connection
 from psycopg.pq import TransactionStatus
 
-from syncpoint.coordinator.engine.opening import shown
+from syncpoint.coordinator.engine.opening import redacted_repr
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.participants.postgres.connection import Configure, ServerConnection
-from syncpoint.participants.postgres.guest import comes_from_sqlalchemy
-from syncpoint.participants.postgres.leased import may_pass
-from syncpoint.participants.postgres.location import Location
+from syncpoint.participants.postgres.guest import is_sqlalchemy_object
+from syncpoint.participants.postgres.leased import is_transient
+from syncpoint.participants.postgres.location import PostgresDSN
 from syncpoint.participants.postgres.replies import DatabaseUnavailable
 from syncpoint.participants.postgres.setup_recording import start_recording
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from syncpoint.participants.postgres.unsent import EngineWatcher
 
 
-class Source(Protocol):
+class ConnectionFactory(Protocol):
     """Factory of a participant's server connections."""
 
-    location: Location
+    dsn: PostgresDSN
     engine: Engine | AsyncEngine | None
-    outsiders: EngineWatcher | None
+    watcher: EngineWatcher | None
     """Detector of unenlisted writes on the engine; None without an engine."""
 
     async def connect(self) -> ServerConnection:
@@ -41,36 +41,36 @@ class Source(Protocol):
         Raises only `ConfigurationError` and the errors of `ServerConnection.open`.
         """
 
-    async def dial(self) -> BaseConnection[Any]:
+    async def connect_raw(self) -> BaseConnection[Any]:
         """Open a psycopg connection with the user's setup applied, and send nothing else."""
 
 
-class UrlSource:
+class UrlConnectionFactory:
     """Factory for a libpq connection string; `configure` is awaited on each new connection."""
 
     def __init__(self, name: str, url: str, configure: Configure | None) -> None:
-        self.location = Location(name, url)
+        self.dsn = PostgresDSN(name, url)
         self.engine: Engine | AsyncEngine | None = None
-        self.outsiders: EngineWatcher | None = None
+        self.watcher: EngineWatcher | None = None
         self._name = name
         self._configure = configure
         if configure is not None and not callable(configure):
-            raise self._misconfigured(f"is {shown(configure)}")
+            raise self._configure_error(f"is {redacted_repr(configure)}")
 
     async def connect(self) -> ServerConnection:
-        set_up = None if self._configure is None else self._set_up
-        return await ServerConnection.open(self.location.conninfo, set_up)
+        set_up = None if self._configure is None else self._run_configure
+        return await ServerConnection.open(self.dsn.conninfo, set_up)
 
-    async def dial(self) -> BaseConnection[Any]:
-        raw = await AsyncConnection.connect(self.location.conninfo, autocommit=True)
+    async def connect_raw(self) -> BaseConnection[Any]:
+        raw = await AsyncConnection.connect(self.dsn.conninfo, autocommit=True)
         try:
-            await self._set_up(raw)
+            await self._run_configure(raw)
         except BaseException:
             raw.pgconn.finish()
             raise
         return raw
 
-    async def _set_up(self, raw: AsyncConnection[Any]) -> None:
+    async def _run_configure(self, raw: AsyncConnection[Any]) -> None:
         """Run the user's `configure`, reporting its non-transient errors as misconfiguration."""
         if self._configure is None:
             return
@@ -79,14 +79,14 @@ class UrlSource:
             if isawaitable(result):
                 await result
         except Exception as error:
-            if isinstance(error, psycopg.Error) and may_pass(error):
+            if isinstance(error, psycopg.Error) and is_transient(error):
                 raise
-            message = self.location.for_people(one_line(error))
-            raise self._misconfigured(f"raised {type(error).__name__}: {message}") from error
+            message = self.dsn.redact(one_line(error))
+            raise self._configure_error(f"raised {type(error).__name__}: {message}") from error
         if not isawaitable(result):
-            raise self._misconfigured("is a plain function")
+            raise self._configure_error("is a plain function")
 
-    def _misconfigured(self, problem: str) -> ConfigurationError:
+    def _configure_error(self, problem: str) -> ConfigurationError:
         return ConfigurationError(
             f"participant {self._name!r}: its configure {problem}. Fix: give an `async "
             "def` function "
@@ -94,7 +94,7 @@ class UrlSource:
         )
 
 
-class EngineSource:
+class EngineConnectionFactory:
     """Factory for a SQLAlchemy engine that uses psycopg.
 
     It uses a copy of the engine's pool, with the same creator, arguments and events. Waiting in the
@@ -112,15 +112,17 @@ class EngineSource:
         self._is_async = isinstance(engine, AsyncEngine)
         synchronous: Any = getattr(engine, "sync_engine", engine)
         _, parameters = synchronous.dialect.create_connect_args(synchronous.url)
-        self.location = Location.of_parameters(name, parameters)
+        self.dsn = PostgresDSN.from_parameters(name, parameters)
         self._pool = synchronous.pool.recreate()
-        event.listen(self._pool, "connect", _watch, insert=True)  # before the user's listeners
-        self.outsiders: EngineWatcher | None = EngineWatcher(synchronous)
+        event.listen(
+            self._pool, "connect", _record_setup, insert=True
+        )  # before the user's listeners
+        self.watcher: EngineWatcher | None = EngineWatcher(synchronous)
 
     async def connect(self) -> ServerConnection:
-        return await ServerConnection.over(await self.dial())
+        return await ServerConnection.from_raw(await self.connect_raw())
 
-    async def dial(self) -> BaseConnection[Any]:
+    async def connect_raw(self) -> BaseConnection[Any]:
         from sqlalchemy.exc import DBAPIError
 
         try:
@@ -128,18 +130,18 @@ class EngineSource:
         except DBAPIError as error:
             if isinstance(error.orig, psycopg.Error):
                 raise error.orig from error
-            raise DatabaseUnavailable(self._said(error)) from error
+            raise DatabaseUnavailable(self._describe_error(error)) from error
         except psycopg.Error:
             raise
         except Exception as error:  # the engine's creator and listeners may raise anything
-            raise DatabaseUnavailable(self._said(error)) from error
+            raise DatabaseUnavailable(self._describe_error(error)) from error
         # The creator, arguments or events may connect elsewhere than the engine's URL.
         parameters = {**raw.info.get_parameters(), "password": raw.info.password}
-        self.location = Location.of_parameters(self._name, parameters)
+        self.dsn = PostgresDSN.from_parameters(self._name, parameters)
         return raw
 
-    def _said(self, error: Exception) -> str:
-        text = self.location.for_people(one_line(error))
+    def _describe_error(self, error: Exception) -> str:
+        text = self.dsn.redact(one_line(error))
         return f"the engine failed to connect: {type(error).__name__}: {text}"
 
     async def _connect_async(self) -> BaseConnection[Any]:
@@ -169,7 +171,7 @@ class EngineSource:
                 raise
             return raw
 
-        return await _in_thread(connect)
+        return await _connect_shielded(connect)
 
     def _check_out(self) -> BaseConnection[Any]:
         proxied = self._pool.connect()
@@ -178,11 +180,11 @@ class EngineSource:
         return raw
 
 
-def _watch(connection: Any, record: object) -> None:
+def _record_setup(connection: Any, record: object) -> None:
     start_recording(getattr(connection, "driver_connection", connection))
 
 
-async def _in_thread(connect: Callable[[], BaseConnection[Any]]) -> BaseConnection[Any]:
+async def _connect_shielded(connect: Callable[[], BaseConnection[Any]]) -> BaseConnection[Any]:
     """Connect in a thread. If the caller is cancelled, close the connection when it arrives."""
     task = asyncio.ensure_future(asyncio.to_thread(connect))
     try:
@@ -197,25 +199,25 @@ def _close_late(task: asyncio.Future[BaseConnection[Any]]) -> None:
         task.result().pgconn.finish()
 
 
-def source_of(name: str, target: Any, configure: Configure | None) -> Source:
+def create_factory(name: str, target: Any, configure: Configure | None) -> ConnectionFactory:
     """Return the factory for a URL or an engine; raise `ConfigurationError` for anything else."""
-    if not comes_from_sqlalchemy(target):
-        return UrlSource(name, target, configure)
+    if not is_sqlalchemy_object(target):
+        return UrlConnectionFactory(name, target, configure)
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from syncpoint.participants.postgres.sessions import engine_problem
+    from syncpoint.participants.postgres.sessions import find_engine_problem
 
     if not isinstance(target, Engine | AsyncEngine):
         raise ConfigurationError(
             f"participant {name!r}: expected a url or a SQLAlchemy engine, not a "
             f"{type(target).__name__}; pass a session or connection to `enlist` instead"
         )
-    if problem := engine_problem(target):
+    if problem := find_engine_problem(target):
         raise ConfigurationError(f"participant {name!r}: {problem}")
     if configure is not None:
         raise ConfigurationError(
             f"participant {name!r}: configure goes with a url; with an engine, listen to its event "
             "'connect'"
         )
-    return EngineSource(name, target)
+    return EngineConnectionFactory(name, target)

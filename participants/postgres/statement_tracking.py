@@ -12,8 +12,8 @@ from psycopg import BaseConnection, sql
 
 from syncpoint.participants.postgres import psycopg_compat
 
-KNOWN_TEXTS_MAX = 200
-SCANNED_ROWS_MAX = 100
+MAX_KNOWN_TEXTS = 200
+MAX_SCANNED_ROWS = 100
 """For a larger `executemany`, the thorough reset is cheaper than a scan of its parameters."""
 _CHANGES_SESSION = re.compile(r"\bprepare\b|search_path", re.IGNORECASE)
 _TRANSACTION_SCOPED = re.compile(r"\b(?:local|true)\b", re.IGNORECASE)
@@ -52,7 +52,7 @@ class StatementCache:
         """True if the transaction may have run SQL's PREPARE."""
         return self._has_new_texts or not self.is_shared
 
-    def lend(self, raw: BaseConnection[Any], managed: BaseConnection[Any]) -> None:
+    def share_with(self, raw: BaseConnection[Any], managed: BaseConnection[Any]) -> None:
         """Give a managed connection the session's prepared statements, or disable preparing."""
         self.is_shared = psycopg_compat.is_verified
         if not self.is_shared:
@@ -73,7 +73,7 @@ class StatementCache:
         text = _searchable_text(query)
         if _CHANGES_SESSION.search(text) and self._record_change(text):
             return
-        if len(self._known_texts) >= KNOWN_TEXTS_MAX:
+        if len(self._known_texts) >= MAX_KNOWN_TEXTS:
             self._known_texts.clear()
         self._known_texts.add(key)
 
@@ -84,7 +84,7 @@ class StatementCache:
     def _record_parameters(self, query: object, parameters: object) -> None:
         if isinstance(parameters, psycopg_compat.ParameterBatch):
             rows = parameters.rows
-            if isinstance(rows, tuple | list) and len(rows) <= SCANNED_ROWS_MAX:
+            if isinstance(rows, tuple | list) and len(rows) <= MAX_SCANNED_ROWS:
                 for row in rows:
                     self._record_parameters(query, row)
             else:  # an iterator must not be consumed

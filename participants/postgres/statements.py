@@ -15,12 +15,12 @@ from psycopg import IsolationLevel
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import LogId, Xid
-from syncpoint.coordinator.postgresql.statements import LIFE
+from syncpoint.coordinator.postgresql.statements import INCARNATION
 from syncpoint.participants.postgres.replication import SHOW_WARNINGS
-from syncpoint.participants.postgres.replies import Reply
+from syncpoint.participants.postgres.replies import PostgresReply
 
 # Identifies the server in one round trip; sent once on every new connection.
-_GREET = """
+_SERVER_INFO = """
 SELECT pg_is_in_recovery(),
        (SELECT system_identifier FROM pg_control_system()),
        {timeline},
@@ -37,16 +37,18 @@ _TIMELINE = """CASE WHEN pg_is_in_recovery() THEN '00000000'
 _STATS_RESET = "(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) * 1000000)::bigint"
 # Only the checkpoint of a shutdown, or of the end of crash recovery, is its own redo point.
 _CHECKPOINT = "(SELECT next_xid || ':' || (checkpoint_lsn = redo_lsn) FROM pg_control_checkpoint())"
-GREETINGS = tuple(
-    _GREET.format(timeline=timeline, life=life, checkpoint=checkpoint, stats_reset=reset).encode()
+SERVER_INFO_QUERIES = tuple(
+    _SERVER_INFO.format(
+        timeline=timeline, life=life, checkpoint=checkpoint, stats_reset=reset
+    ).encode()
     for reset in (_STATS_RESET, "NULL")
     for timeline, life, checkpoint in (
-        (_TIMELINE, LIFE, _CHECKPOINT),
+        (_TIMELINE, INCARNATION, _CHECKPOINT),
         # For roles without the privileges, and for servers that only emulate PostgreSQL.
         (_TIMELINE, "NULL", "NULL"),
         # For Amazon Aurora, whose functions of the WAL fail unless `wal_level` is `logical`. Its
         # standbys share the primary's storage, so that a promotion begins no other timeline.
-        ("NULL", LIFE, "NULL"),
+        ("NULL", INCARNATION, "NULL"),
     )
 )
 """The queries that identify a server, to be tried in this order."""
@@ -57,7 +59,7 @@ GREETINGS = tuple(
 #   so the current role must be the login role.
 # - Some effects get no xid before the commit: notifications (detected later through the
 #   snapshot xmax), writes to foreign tables, and functions called by WITH HOLD cursors.
-EXAMINE = b"""
+PRECOMMIT_CHECK = b"""
 SELECT current_setting('syncpoint.branch', true),
        CASE WHEN current_setting('transaction_isolation') = 'serializable'
             THEN pg_current_xact_id() ELSE pg_current_xact_id_if_assigned() END,
@@ -73,7 +75,7 @@ SELECT current_setting('syncpoint.branch', true),
 # foreign server commits with this one, so PREPARE must accept or reject it. So does a called
 # service's branch that holds explicit locks, which must last until the decision although its
 # session ends with the call.
-EXAMINE_CLOSELY = b"""
+PRECOMMIT_CHECK_WITH_LOCKS = b"""
 SELECT current_setting('syncpoint.branch', true),
        CASE WHEN current_setting('transaction_isolation') = 'serializable' OR writes_elsewhere
                  OR current_setting('syncpoint.called', true) = 'yes' AND holds_more
@@ -93,7 +95,7 @@ FROM (SELECT count(DISTINCT ftserver) AS foreign_servers,
       WHERE pid = pg_backend_pid()) AS held
 """
 
-WORK_OFF_CURSORS = b"""
+DRAIN_CURSORS = b"""
 DO $$ DECLARE found text; held refcursor; BEGIN
     FOR found IN SELECT name FROM pg_cursor() WHERE is_holdable AND creation_time >= now() LOOP
         held := found;
@@ -108,30 +110,30 @@ END $$
 # PREPARE must reach the standby whatever the user has set. It is not visible there yet, so `on` is
 # as good as `remote_apply`, and setting it is cheaper than reading it first. Deferred constraints
 # run before the role is reset, since they may depend on it (row security).
-_EXAMINE_WRITER = """
+_WRITER_CHECK = """
 SET CONSTRAINTS ALL IMMEDIATE;
 SELECT current_setting('syncpoint.branch', true), pg_current_xact_id(),
        set_config('synchronous_commit', 'on', true),
        set_config('client_min_messages', 'notice', true)"""
 
 # Deferred constraints must run before the role is reset; they may depend on it (row security).
-SETTLE = b"SET CONSTRAINTS ALL IMMEDIATE; "
+CHECK_CONSTRAINTS = b"SET CONSTRAINTS ALL IMMEDIATE; "
 
 COMMIT = b"COMMIT"
 COMMIT_ONE_PHASE = f"{SHOW_WARNINGS}; COMMIT".encode()
 ROLLBACK = b"ROLLBACK"
-NOTHING = b"BEGIN; ROLLBACK"
+EMPTY_TRANSACTION = b"BEGIN; ROLLBACK"
 DEALLOCATE = b"DEALLOCATE ALL"
-KEEP_PLACE = b"BEGIN"
+PIN_BACKEND = b"BEGIN"
 UNLOCK = "pg_advisory_unlock_all()"
 REPLICATE = b"SET LOCAL synchronous_commit = on"
 REPLICATE_SESSION = b"SET synchronous_commit = on"
 REPLICATED = ("on", "remote_apply")
-CALL_WAITS_SHARE = 0.5
+CALL_LOCK_WAIT_FRACTION = 0.5
 """The fraction of a call's remaining time that it may spend waiting for a lock."""
 
 
-class Greeting(msgspec.Struct, frozen=True):
+class PostgresServerInfo(msgspec.Struct, frozen=True):
     """Identity and settings of the server and the backend behind a connection."""
 
     in_recovery: bool
@@ -141,13 +143,13 @@ class Greeting(msgspec.Struct, frozen=True):
     max_prepared_transactions: int
     database: str
     process_id: int
-    process_began_us: int
+    backend_start_us: int
     """Backend start in microseconds since the epoch, which guards against pid reuse; 0 if the
     current role may not see it.
     """
-    life: int = 0
+    incarnation: int = 0
     """Identifies one run of the server, from its start to its stop; 0 if unavailable."""
-    next_number: int = 0
+    next_xid: int = 0
     """The next xid at the server's last checkpoint. Every start makes a checkpoint before it
     accepts connections.
     """
@@ -160,7 +162,7 @@ class Greeting(msgspec.Struct, frozen=True):
     is_startup_checkpoint: bool = False
     """No checkpoint has followed the start, so `next_xid` is the first xid assigned since."""
 
-    def pinned(self) -> Greeting:
+    def pinned(self) -> PostgresServerInfo:
         """Return this info for a transaction that is verified to run on this server."""
         return msgspec.structs.replace(self, may_change=False) if self.may_change else self
 
@@ -169,7 +171,7 @@ class Greeting(msgspec.Struct, frozen=True):
         return f"postgresql:{self.system_identifier}:{self.database}"
 
     @classmethod
-    def read(cls, reply: Reply) -> Greeting:
+    def from_reply(cls, reply: PostgresReply) -> PostgresServerInfo:
         recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
             reply.rows[0]
         )
@@ -183,15 +185,15 @@ class Greeting(msgspec.Struct, frozen=True):
             max_prepared_transactions=int(slots or 0),
             database=database or "",
             process_id=int(process or 0),
-            process_began_us=int(backend_start or 0),
-            life=int(incarnation or 0),
-            next_number=(int(epoch) << 32) + int(xid),
+            backend_start_us=int(backend_start or 0),
+            incarnation=int(incarnation or 0),
+            next_xid=(int(epoch) << 32) + int(xid),
             stats_reset_us=int(stats_reset or 0),
             is_startup_checkpoint=at_startup == "true",
         )
 
 
-class Examination(msgspec.Struct, frozen=True):
+class PrecommitState(msgspec.Struct, frozen=True):
     """Result of the pre-commit check of a branch.
 
     Attributes:
@@ -210,14 +212,14 @@ class Examination(msgspec.Struct, frozen=True):
     xid8: int | None
     replicated: bool
     login_role: bool
-    numbers_end: int = 0
+    snapshot_xmax: int = 0
     foreign_servers: int | None = 0
-    writes_elsewhere: bool = False
+    has_foreign_writes: bool = False
     has_cursors: bool = False
     is_same_server: bool = True
 
     @classmethod
-    def read(cls, reply: Reply) -> Examination:
+    def from_reply(cls, reply: PostgresReply) -> PrecommitState:
         row = reply.rows[0]
         marker, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
         return cls(
@@ -225,21 +227,21 @@ class Examination(msgspec.Struct, frozen=True):
             xid8=None if xid8 is None else int(xid8),
             replicated=synchronous in REPLICATED,
             login_role=login_role == "t",
-            numbers_end=int(xmax or 0),
+            snapshot_xmax=int(xmax or 0),
             foreign_servers=None if servers is None else int(servers),
-            writes_elsewhere=foreign_writes == "t",
+            has_foreign_writes=foreign_writes == "t",
             has_cursors=cursors == "t",
             is_same_server=same in ([], ["t"]),
         )
 
     @classmethod
-    def read_writer(cls, reply: Reply) -> Examination:
+    def from_writer_reply(cls, reply: PostgresReply) -> PrecommitState:
         """Parse the reply to `check_and_prepare`."""
         marker, xid8, *_ = reply.rows[0]
         return cls(marker=marker or "", xid8=int(xid8 or 0), replicated=True, login_role=True)
 
 
-class BranchToken(msgspec.Struct, frozen=True, array_like=True):
+class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
     """Data in a vote that lets any process complete the branch; xid8 is 0 if it is read-only.
 
     Stored by position. Earlier releases ignore `incarnation`.
@@ -248,19 +250,19 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
     xid8: int
     system_identifier: int
     timeline: int
-    life: int = 0
+    incarnation: int = 0
 
     @classmethod
-    def of(cls, xid8: int, server_info: Greeting) -> BranchToken:
+    def from_server(cls, xid8: int, server_info: PostgresServerInfo) -> PostgresBranchToken:
         """Create the token for an xid that the given server assigned."""
-        incarnation = 0 if server_info.may_change else server_info.life
+        incarnation = 0 if server_info.may_change else server_info.incarnation
         return cls(xid8, server_info.system_identifier, server_info.timeline, incarnation)
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
     @classmethod
-    def decode(cls, token: bytes) -> BranchToken | None:
+    def decode(cls, token: bytes) -> PostgresBranchToken | None:
         """Decode a token; return None for an empty one, as a branch found by recovery has."""
         if not token:
             return None
@@ -270,7 +272,7 @@ class BranchToken(msgspec.Struct, frozen=True, array_like=True):
             raise ProtocolError(f"{token!r} is not a token of a PostgreSQL branch") from error
 
 
-class VolatileXid(BranchToken, frozen=True):
+class VolatileXid(PostgresBranchToken, frozen=True):
     """The xid of a transaction that may not have reached the disk. Never stored.
 
     After a crash the server may assign the same xid to another transaction.
@@ -279,21 +281,21 @@ class VolatileXid(BranchToken, frozen=True):
     stats_reset_us: int = 0
 
     @classmethod
-    def of(cls, xid8: int, server_info: Greeting) -> VolatileXid:
+    def from_server(cls, xid8: int, server_info: PostgresServerInfo) -> VolatileXid:
         """Describe an xid that the given server assigned."""
         system, timeline = server_info.system_identifier, server_info.timeline
-        return cls(xid8, system, timeline, server_info.life, server_info.stats_reset_us)
+        return cls(xid8, system, timeline, server_info.incarnation, server_info.stats_reset_us)
 
-    def is_valid_on(self, server: Greeting) -> bool:
+    def is_valid_on(self, server: PostgresServerInfo) -> bool:
         """Return True if the server has provably run without a crash since it assigned the xid."""
-        return bool(self.stats_reset_us) and self == self.of(self.xid8, server)
+        return bool(self.stats_reset_us) and self == self.from_server(self.xid8, server)
 
 
-InDoubt = BranchToken | Greeting
+InDoubtPrepare = PostgresBranchToken | PostgresServerInfo
 """Identifies a PREPARE without a response: by its xid if known, else by its backend."""
 
 
-class Begin(msgspec.Struct, frozen=True):
+class BeginOptions(msgspec.Struct, frozen=True):
     """Options for the BEGIN of each branch. Timeouts of None keep the server's setting.
 
     They are applied with SET LOCAL, not `set_config`: a SELECT would take the snapshot, after which
@@ -304,18 +306,20 @@ class Begin(msgspec.Struct, frozen=True):
     statement_timeout_ms: int | None = None
     is_called: bool = False
 
-    def for_call(self, seconds: float) -> Begin:
+    def for_call(self, seconds: float) -> BeginOptions:
         """Return the options for a called service's branch with `seconds` until its deadline.
 
         The branch may wait for a row that another branch of its own transaction holds, which is an
         undetected deadlock. The lock timeout fires before the deadline, so the cause is reported.
         """
-        limit_ms = max(1, int(seconds * 1000 * CALL_WAITS_SHARE))
-        return Begin(
+        limit_ms = max(1, int(seconds * 1000 * CALL_LOCK_WAIT_FRACTION))
+        return BeginOptions(
             min(self.lock_timeout_ms or limit_ms, limit_ms), self.statement_timeout_ms, True
         )
 
-    def statement(self, begin: str, xid: Xid, server_info: Greeting, idle_limit_ms: int) -> bytes:
+    def statement(
+        self, begin: str, xid: Xid, server_info: PostgresServerInfo, idle_limit_ms: int
+    ) -> bytes:
         """Build one message with `begin`, the branch's marker and its local settings.
 
         The idle limit makes the server drop the session and its locks if this process vanishes. If
@@ -343,16 +347,16 @@ def prepare(xid: Xid) -> bytes:
     return f"SET LOCAL client_min_messages = notice; PREPARE TRANSACTION {_gid(xid)}".encode()
 
 
-def examine_and_prepare(xid: Xid, login_role: bytes, *, unlock: bool) -> bytes:
+def check_and_prepare(xid: Xid, login_role: bytes, *, unlock: bool) -> bytes:
     """Build the check and the PREPARE, in one message, of a branch known to have written.
 
     With `unlock`, session-level advisory locks are released too.
     """
-    check = f"{_EXAMINE_WRITER}, {UNLOCK}" if unlock else _EXAMINE_WRITER
+    check = f"{_WRITER_CHECK}, {UNLOCK}" if unlock else _WRITER_CHECK
     return f"{check}; {login_role.decode()}; PREPARE TRANSACTION {_gid(xid)}".encode()
 
 
-def can_carry(may_write: str) -> bytes:
+def can_record_decision(may_write: str) -> bytes:
     """Build the query, run inside a branch, for whether its commit can record the decision.
 
     That needs READ COMMITTED, to see the log's current state, and no foreign tables, whose writes
@@ -365,7 +369,7 @@ def can_carry(may_write: str) -> bytes:
     ).encode()
 
 
-def commit_carrying(xid: Xid, login_role: bytes, write: Callable[[str], str]) -> bytes:
+def commit_with_decision(xid: Xid, login_role: bytes, write: Callable[[str], str]) -> bytes:
     """Build the message that records the decision and commits, or fails as a whole."""
     has_marker = f"current_setting('syncpoint.branch', true) = {_gid(xid)}"
     return (
@@ -383,15 +387,15 @@ def rollback_prepared(xid: Xid) -> bytes:
     return f"ROLLBACK PREPARED {_gid(xid)}".encode()
 
 
-def same_server(server_info: Greeting) -> str:
+def same_server(server_info: PostgresServerInfo) -> str:
     """Build a condition that holds only on the given server, until it restarts or crashes.
 
     A direct connection ends with its server, so it needs no check.
     """
     if not server_info.may_change:
         return "true"
-    if server_info.life:
-        condition = f"{LIFE} = {server_info.life:d}"
+    if server_info.incarnation:
+        condition = f"{INCARNATION} = {server_info.incarnation:d}"
     else:
         condition = (
             "(SELECT system_identifier FROM pg_control_system()) = "
@@ -403,24 +407,24 @@ def same_server(server_info: Greeting) -> str:
     return condition
 
 
-def examine(server_info: Greeting, *, closely: bool) -> bytes:
+def precommit_check(server_info: PostgresServerInfo, *, with_locks: bool) -> bytes:
     """Build the query for a `PrecommitState`; behind a pooler it also checks the server."""
-    query = EXAMINE_CLOSELY if closely else EXAMINE
+    query = PRECOMMIT_CHECK_WITH_LOCKS if with_locks else PRECOMMIT_CHECK
     if not server_info.may_change:
         return query
     return b"SELECT *, %b FROM (%b) AS branch" % (same_server(server_info).encode(), query)
 
 
-def fate(xid8: int, server_info: Greeting) -> bytes:
+def xact_status(xid8: int, server_info: PostgresServerInfo) -> bytes:
     """Build the query for the status of an xid; it returns no row on another server."""
     return f"SELECT pg_xact_status('{xid8:d}') WHERE {same_server(server_info)}".encode()
 
 
-NUMBERS_END = b"SELECT pg_snapshot_xmax(pg_current_snapshot())"
+SNAPSHOT_XMAX = b"SELECT pg_snapshot_xmax(pg_current_snapshot())"
 """If the result is unchanged, no transaction with a newer xid has completed."""
 
 
-def terminate_session_of(xid8: int, server_info: Greeting) -> bytes:
+def terminate_by_xid(xid8: int, server_info: PostgresServerInfo) -> bytes:
     """Build the query that terminates the backend, if any, that still runs a transaction.
 
     `backend_xid` has only the lower 32 bits of the xid, but live transactions never share them.
@@ -466,7 +470,7 @@ def has_written(tag: str) -> bool:
     return tag.startswith(("INSERT", "UPDATE", "DELETE", "MERGE")) and not tag.endswith(" 0")
 
 
-def ends(statement: bytes) -> bool:
+def ends_transaction(statement: bytes) -> bool:
     """Return True if a protocol statement ends the session's transaction."""
     return statement.endswith((COMMIT, ROLLBACK)) or b"PREPARE TRANSACTION" in statement
 
@@ -478,7 +482,7 @@ def recover(log: LogId) -> bytes:
     the same statement because on a standby the view is empty whatever the primary has prepared.
     `starts_with` is used because `_` is a wildcard in LIKE.
     """
-    prefix = _plain(Xid.prefix(log))
+    prefix = _check_quotable(Xid.prefix(log))
     return (
         "SELECT pg_is_in_recovery(), count(*)::text, current_setting('max_prepared_transactions') "
         "FROM pg_prepared_xacts UNION ALL "
@@ -489,14 +493,14 @@ def recover(log: LogId) -> bytes:
 
 @lru_cache(maxsize=1024)  # needed for a branch's BEGIN, PREPARE and COMMIT PREPARED
 def _gid(xid: Xid) -> str:
-    return f"'{_plain(str(xid))}'"
+    return f"'{_check_quotable(str(xid))}'"
 
 
-def _plain(text: str) -> str:
+def _check_quotable(text: str) -> str:
     """Return the text if it is safe between quotes; otherwise raise `ProtocolError`."""
-    if not _HARMLESS.fullmatch(text):
+    if not _QUOTABLE.fullmatch(text):
         raise ProtocolError(f"{text!r} cannot be quoted: it is not a Syncpoint branch name")
     return text
 
 
-_HARMLESS = re.compile("[0-9A-Za-z:-]+")
+_QUOTABLE = re.compile("[0-9A-Za-z:-]+")

@@ -16,13 +16,22 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, object_mapper
 
 from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.places import place_outside
-from syncpoint.coordinator.transaction.besides import beside, tell
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.runtime.places import find_call_site
+from syncpoint.coordinator.transaction.besides import (
+    active_transaction_for,
+    report_unenlisted_write,
+)
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.postgres.outsiders import PACKAGES, Outsiders, has_joined
+from syncpoint.participants.postgres.outsiders import (
+    LIBRARY_PACKAGES,
+    UnenlistedWriteDetector,
+    is_enlisted,
+)
 
-_looked_at: WeakKeyDictionary[Session, ReferenceType[GlobalTransaction]] = WeakKeyDictionary()
+_scheduled_checks: WeakKeyDictionary[Session, ReferenceType[GlobalTransaction]] = (
+    WeakKeyDictionary()
+)
 """The transaction in which each session's pre-commit check is scheduled."""
 _lock = threading.Lock()
 
@@ -35,60 +44,64 @@ class EngineWatcher:
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._outsiders = Outsiders.of(engine)
+        self._write_detector = UnenlistedWriteDetector.for_engine(engine)
         _add_listeners()
 
     def watch(self, participant: Participant) -> None:
         """Start detection for a participant that has opened."""
-        self._outsiders.watch(participant)
+        self._write_detector.watch(participant)
 
-    def leave(self, participant: Participant) -> None:
+    def unwatch(self, participant: Participant) -> None:
         """Stop detection for a participant that is closing."""
-        self._outsiders.leave(participant)
+        self._write_detector.unwatch(participant)
 
 
 def _add_listeners() -> None:
     with _lock:
-        if not event.contains(Session, "after_begin", _begun):
-            event.listen(Session, "after_begin", _begun)
-            event.listen(Session, "after_attach", _given)
+        if not event.contains(Session, "after_begin", _on_begin):
+            event.listen(Session, "after_begin", _on_begin)
+            event.listen(Session, "after_attach", _on_attach)
 
 
-def _begun(session: Session, _: Any, connection: Connection) -> None:
-    if running() is not None:
-        _look_at_the_end(session, connection)
+def _on_begin(session: Session, _: Any, connection: Connection) -> None:
+    if active_transaction() is not None:
+        _schedule_check(session, connection)
 
 
-def _given(session: Session, instance: object) -> None:
-    if running() is not None:
+def _on_attach(session: Session, instance: object) -> None:
+    if active_transaction() is not None:
         bind = None
         with suppress(Exception):  # no bind yet, or a mapper is not enough to choose one
             bind = session.get_bind(object_mapper(instance))
         if bind is not None:
-            _look_at_the_end(session, bind)
+            _schedule_check(session, bind)
 
 
-def _look_at_the_end(session: Session, bind: Engine | Connection) -> None:
-    for participant in Outsiders.participants_of(bind.engine):
-        transaction = beside(participant)
+def _schedule_check(session: Session, bind: Engine | Connection) -> None:
+    for participant in UnenlistedWriteDetector.participants_for(bind.engine):
+        transaction = active_transaction_for(participant)
         if transaction is None:
             continue
-        scheduled = _looked_at.get(session)
+        scheduled = _scheduled_checks.get(session)
         if scheduled is not None and scheduled() is transaction:
             continue
-        if isinstance(bind, Connection) and has_joined(bind):
+        if isinstance(bind, Connection) and is_enlisted(bind):
             continue
-        _looked_at[session] = ref(transaction)
-        call_site = place_outside(PACKAGES)
-        transaction.before_commit(partial(_look, session, transaction, participant, call_site))
+        _scheduled_checks[session] = ref(transaction)
+        call_site = find_call_site(LIBRARY_PACKAGES)
+        transaction.before_commit(
+            partial(_check_session, session, transaction, participant, call_site)
+        )
 
 
-def _look(
+def _check_session(
     session: Session, transaction: GlobalTransaction, participant: Participant, call_site: str
 ) -> None:
-    if "commit" not in vars(session) and _holds_back(session):  # `commit` is shadowed if enlisted
-        tell(transaction, participant, call_site)
+    if "commit" not in vars(session) and _has_pending_changes(
+        session
+    ):  # `commit` is shadowed if enlisted
+        report_unenlisted_write(transaction, participant, call_site)
 
 
-def _holds_back(session: Session) -> bool:
+def _has_pending_changes(session: Session) -> bool:
     return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))

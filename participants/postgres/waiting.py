@@ -17,18 +17,18 @@ from psycopg.sql import Literal
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Xid
-from syncpoint.coordinator.participant import Waiter
-from syncpoint.participants.postgres.onlooker import array, onlooker
-from syncpoint.participants.postgres.replies import DatabaseUnavailable, Reply
-from syncpoint.participants.postgres.sources import Source
+from syncpoint.coordinator.participant import BlockedSession
+from syncpoint.participants.postgres.onlooker import open_read_only, text_array
+from syncpoint.participants.postgres.replies import DatabaseUnavailable, PostgresReply
+from syncpoint.participants.postgres.sources import ConnectionFactory
 
-ANSWER_SECONDS_MAX = 5.0
-QUERY_CHARACTERS_MAX = 120
-HOLDERS_SHOWN = 2
+QUERY_TIMEOUT = 5.0
+MAX_QUERY_LENGTH = 120
+MAX_HOLDERS_SHOWN = 2
 
-Ask = Callable[[bytes], Awaitable[Reply]]
+Execute = Callable[[bytes], Awaitable[PostgresReply]]
 
-_ON_ONE_THING = """
+_SAME_LOCK_TARGET = """
     (held.locktype, held.database, held.relation, held.page, held.tuple,
      held.transactionid, held.classid, held.objid, held.objsubid)
     IS NOT DISTINCT FROM
@@ -36,7 +36,7 @@ _ON_ONE_THING = """
      waiter.transactionid, waiter.classid, waiter.objid, waiter.objsubid)"""
 
 # `waitstart` exists from version 14; before that the statement's age is used.
-_QUEUE = (
+_WAITING_SESSIONS = (
     """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks),
 branches AS (
@@ -57,7 +57,7 @@ SELECT waiter.pid AS session,
            SELECT ARRAY[branches.gid, held.mode]
            FROM branches JOIN locks AS held USING (virtualtransaction)
            WHERE held.granted AND held.pid IS NULL AND """
-    + _ON_ONE_THING
+    + _SAME_LOCK_TARGET
     + """
        ) AS held
 FROM locks AS waiter LEFT JOIN pg_stat_activity AS activity USING (pid)
@@ -66,7 +66,7 @@ WHERE NOT waiter.granted AND waiter.pid IS NOT NULL
 )
 
 # The sessions at the head of a session's wait chain; pid 0 is a prepared transaction.
-_AHEAD = """
+_ROOT_BLOCKERS = """
 WITH RECURSIVE line(pid) AS (
     SELECT pid FROM pg_stat_activity WHERE {which}
     UNION SELECT unnest(pg_blocking_pids(pid)) FROM line WHERE pid <> 0
@@ -78,7 +78,7 @@ WHERE NOT EXISTS (SELECT FROM pg_locks WHERE pg_locks.pid = line.pid AND NOT gra
 AND line.pid NOT IN (SELECT pid FROM pg_stat_activity WHERE {which})
 """
 
-_PREPARED_AHEAD = (
+_PREPARED_BLOCKERS = (
     """
 WITH RECURSIVE locks AS MATERIALIZED (SELECT * FROM pg_locks),
 line(pid) AS (
@@ -89,7 +89,7 @@ SELECT DISTINCT gid, extract(epoch FROM clock_timestamp() - prepared)::integer,
        held.mode, waiter.mode
 FROM line JOIN locks AS waiter USING (pid)
 JOIN locks AS held ON held.granted AND held.pid IS NULL AND """
-    + _ON_ONE_THING
+    + _SAME_LOCK_TARGET
     + """
 JOIN locks AS own ON own.virtualtransaction = held.virtualtransaction AND own.granted
     AND own.locktype = 'transactionid' AND own.pid IS NULL
@@ -115,7 +115,7 @@ _MODES = (
 _CONFLICTS = ("7", "67", "4567", "34567", "23567", "234567", "1234567", "01234567")
 
 
-class Queued(msgspec.Struct, frozen=True):
+class LockWaitRow(msgspec.Struct, frozen=True):
     """A session that waits for a lock; `held` lists branches' locks on the same object."""
 
     session: int
@@ -126,26 +126,30 @@ class Queued(msgspec.Struct, frozen=True):
     held: Sequence[tuple[str, str]] = ()
 
 
-async def who_waits(name: str, factory: Source, branches: Collection[Branch]) -> list[Waiter]:
+async def find_blocked_sessions(
+    name: str, factory: ConnectionFactory, branches: Collection[Branch]
+) -> list[BlockedSession]:
     """List the sessions that the branches block, or raise `DatabaseUnavailable`."""
     gids = {str(branch.xid): branch.id for branch in branches}
     try:
-        async with asyncio.timeout(ANSWER_SECONDS_MAX), onlooker(factory) as reader:
-            queue = await reader.ask(_QUEUE.format(gids=array(gids)), Queued)
+        async with asyncio.timeout(QUERY_TIMEOUT), open_read_only(factory) as reader:
+            queue = await reader.fetch(_WAITING_SESSIONS.format(gids=text_array(gids)), LockWaitRow)
     except (psycopg.Error, DatabaseUnavailable, ConfigurationError) as error:
-        reason = factory.location.for_people(str(error))
+        reason = factory.dsn.redact(str(error))
         raise DatabaseUnavailable(
             f"could not list the waiting sessions of {name}: {reason}"
         ) from error
     except TimeoutError as error:
         raise DatabaseUnavailable(f"{name} does not respond") from error
-    waiters = [waiter for gid, branch in gids.items() for waiter in _line(queue, gid, branch)]
+    waiters = [waiter for gid, branch in gids.items() for waiter in _blocked_by(queue, gid, branch)]
     return sorted(waiters, key=lambda row: -(row.seconds or 0))
 
 
-def _line(queue: Sequence[Queued], gid: str, branch: BranchId) -> Iterator[Waiter]:
+def _blocked_by(
+    queue: Sequence[LockWaitRow], gid: str, branch: BranchId
+) -> Iterator[BlockedSession]:
     """Yield the sessions that the branch blocks, directly or transitively."""
-    frontier: Mapping[int, int | None] = {row.session: None for row in queue if _holds_up(gid, row)}
+    frontier: Mapping[int, int | None] = {row.session: None for row in queue if _blocks(gid, row)}
     blocker_by_session: dict[int, int | None] = {}
     while frontier:
         blocker_by_session |= frontier
@@ -157,36 +161,36 @@ def _line(queue: Sequence[Queued], gid: str, branch: BranchId) -> Iterator[Waite
     for row in queue:
         if row.session in blocker_by_session:
             hidden = row.query == _HIDDEN
-            yield Waiter(
+            yield BlockedSession(
                 branch,
                 row.session,
                 row.seconds,
-                "" if hidden else _shortened(row.query),
+                "" if hidden else _shorten(row.query),
                 blocker_by_session[row.session],
                 _HIDDEN_NOTE if hidden else "",
             )
 
 
-def _holds_up(gid: str, waiter: Queued) -> bool:
-    return any(holder == gid and _conflict(mode, waiter.mode) for holder, mode in waiter.held)
+def _blocks(gid: str, waiter: LockWaitRow) -> bool:
+    return any(holder == gid and _modes_conflict(mode, waiter.mode) for holder, mode in waiter.held)
 
 
-def _conflict(held: str, requested: str) -> bool:
+def _modes_conflict(held: str, requested: str) -> bool:
     if held not in _MODES or requested not in _MODES:
         return False  # a predicate lock, which never blocks
     return str(_MODES.index(requested)) in _CONFLICTS[_MODES.index(held)]
 
 
-def _shortened(query: str) -> str:
+def _shorten(query: str) -> str:
     line = one_line(query)
-    return line if len(line) <= QUERY_CHARACTERS_MAX else line[: QUERY_CHARACTERS_MAX - 1] + "…"
+    return line if len(line) <= MAX_QUERY_LENGTH else line[: MAX_QUERY_LENGTH - 1] + "…"
 
 
-async def what_holds_up(
+async def describe_wait(
     name: str,
     statement: str,
     process_id: int | None,
-    execute: Ask,
+    execute: Execute,
     seconds: float,
     transactions_by_pid: Mapping[str, TransactionId],
 ) -> str:
@@ -196,38 +200,42 @@ async def what_holds_up(
     blocker is named only if it is unambiguous. `transactions_by_pid` has this process's
     transactions.
     """
-    text = _shortened(statement)
+    text = _shorten(statement)
     running = f"{name} was still running `{text}`"
-    condition = f"pid = {process_id}" if process_id else _with_text(statement)
+    condition = f"pid = {process_id}" if process_id else _match_by_text(statement)
     try:
         async with asyncio.timeout(seconds):
-            holders = await _holders(execute, condition, transactions_by_pid)
+            holders = await _describe_blockers(execute, condition, transactions_by_pid)
     except TimeoutError:
         return f"{running}, and the cause could not be read in time"
     except TransactionError as error:
         return f"{running} ({error})"
     if not holders or (process_id is None and len(holders) > 1):
         return running
-    return f"{name} waited for a lock in `{text}`, held by {' and '.join(holders[:HOLDERS_SHOWN])}"
+    return (
+        f"{name} waited for a lock in `{text}`, held by {' and '.join(holders[:MAX_HOLDERS_SHOWN])}"
+    )
 
 
-async def _holders(
-    execute: Ask, condition: str, transactions_by_pid: Mapping[str, TransactionId]
+async def _describe_blockers(
+    execute: Execute, condition: str, transactions_by_pid: Mapping[str, TransactionId]
 ) -> list[str]:
-    roots = await _rows(execute, _AHEAD, condition)
-    blockers = [_session(transactions_by_pid, *row) for row in roots if row[0] != "0"]
+    roots = await _fetch_rows(execute, _ROOT_BLOCKERS, condition)
+    blockers = [_describe_session(transactions_by_pid, *row) for row in roots if row[0] != "0"]
     if len(blockers) < len(roots):
-        branches = await _rows(execute, _PREPARED_AHEAD, condition)
-        blockers += [_prepared(gid, age) for gid, age, *modes in branches if _conflict(*modes)]
+        branches = await _fetch_rows(execute, _PREPARED_BLOCKERS, condition)
+        blockers += [
+            _describe_prepared(gid, age) for gid, age, *modes in branches if _modes_conflict(*modes)
+        ]
     return blockers
 
 
-async def _rows(execute: Ask, query: str, condition: str) -> list[list[str]]:
+async def _fetch_rows(execute: Execute, query: str, condition: str) -> list[list[str]]:
     reply = await execute(query.format(which=condition).encode())
     return [["" if value is None else value for value in row] for row in reply.rows]
 
 
-def _with_text(statement: str) -> str:
+def _match_by_text(statement: str) -> str:
     start = re.split(r"[%$]", statement, maxsplit=1)[0][:1000]
     return (
         "usename = session_user AND wait_event_type = 'Lock' AND pid <> pg_backend_pid() "
@@ -235,7 +243,7 @@ def _with_text(statement: str) -> str:
     )
 
 
-def _session(
+def _describe_session(
     transactions_by_pid: Mapping[str, TransactionId],
     pid: str,
     application: str,
@@ -251,13 +259,13 @@ def _session(
     if application:
         details.append(f"application {one_line(application)}")
     if state:
-        details += [f"{state}, begun {seconds or 0} s ago", f"last statement `{_shortened(query)}`"]
+        details += [f"{state}, begun {seconds or 0} s ago", f"last statement `{_shorten(query)}`"]
     else:
         details.append(_HIDDEN_NOTE)
     return f"session {pid} ({'; '.join(details)})"
 
 
-def _prepared(gid: str, seconds: str) -> str:
+def _describe_prepared(gid: str, seconds: str) -> str:
     xid = Xid.parse(gid)
     if xid is None:
         return (

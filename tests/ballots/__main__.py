@@ -12,7 +12,7 @@ import tests.conformance.journal_suite_commits
 import tests.conformance.log_suite_housekeeping
 import tests.conformance.log_suite_keys  # noqa: F401  each adds its checks
 from syncpoint.coordinator.log.paxos import PaxosLog
-from syncpoint.coordinator.paxos.place import PaxosPlace
+from syncpoint.coordinator.paxos.place import PaxosURL
 from tests.ballots.rules import RULES
 from tests.ballots.world import breaks, search
 from tests.conformance.journal_suite import JOURNAL_CHECKS
@@ -72,7 +72,7 @@ async def while_killed(servers: Servers) -> int:
 async def check_all(how: str, urls: list[str], *, again: bool = False) -> int:
     failures = 0
     for (name, check), url in zip({**CHECKS, **JOURNAL_CHECKS}.items(), urls, strict=True):
-        where = PaxosPlace.parse(url)
+        where = PaxosURL.parse(url)
         if again:
             await _made(where)
         place = Place(lambda where=where: PaxosLog(where))  # type: ignore[misc]
@@ -88,7 +88,7 @@ async def check_all(how: str, urls: list[str], *, again: bool = False) -> int:
     return failures
 
 
-async def _made(where: PaxosPlace) -> None:
+async def _made(where: PaxosURL) -> None:
     """To make a log, all databases have to answer."""
     while True:
         log = PaxosLog(where)

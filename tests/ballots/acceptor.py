@@ -7,25 +7,25 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import joins_from
+from syncpoint.coordinator.paxos.proposer import retained_slot
 from syncpoint.coordinator.paxos.requests import (
     Accept,
+    AcceptorRequest,
+    AcceptorState,
     Append,
-    Believe,
-    Confirm,
-    Found,
-    Held,
-    Look,
-    Open,
+    AppendResult,
+    Bootstrap,
+    ConfirmBallot,
+    EntryRow,
+    GetState,
+    LogPosition,
+    OpenBallot,
+    PrimaryRead,
     Promise,
-    Read,
-    Request,
-    Row,
-    Seen,
-    Start,
-    State,
+    ReadResult,
+    RestoreVote,
+    StartBallot,
     Verify,
-    Written,
 )
 from syncpoint.coordinator.paxos.staleness import position
 from tests.ballots.rules import Everybody
@@ -50,16 +50,16 @@ History = tuple[Write, ...]
 class Copied(msgspec.Struct, frozen=True):
     """What a primary shows to a database that joins."""
 
-    state: State
-    rows: tuple[Row, ...]
+    state: AcceptorState
+    rows: tuple[EntryRow, ...]
     history: History
 
 
 class Tables(msgspec.Struct, frozen=True):
     """What is on disk, and `history`: all writes in the order of slots, which no request reads."""
 
-    state: State
-    rows: tuple[Row, ...] = ()
+    state: AcceptorState
+    rows: tuple[EntryRow, ...] = ()
     history: History = ()
 
 
@@ -69,15 +69,15 @@ class Acceptor:
     def __init__(self, id: str, has: Callable[[str], bool]) -> None:
         self._has = has
         self._nonces = 0
-        nothing = State(id, 0, 0, 0, 0, 0, False, NOBODY, NOBODY, NOBODY, False, f"{id}0")
+        nothing = AcceptorState(id, 0, 0, 0, 0, 0, False, NOBODY, NOBODY, NOBODY, False, f"{id}0")
         self.tables = self.disk = Tables(nothing)
 
     @property
-    def state(self) -> State:
+    def state(self) -> AcceptorState:
         state = self.tables.state
         return state if self._has("votes") else _changed(state, votes=True)
 
-    def do(self, request: Request) -> Any:
+    def do(self, request: AcceptorRequest) -> Any:
         answer = self._do(request)
         if self._has("commit first") or not isinstance(request, Append):
             self.disk = self.tables
@@ -124,16 +124,16 @@ class Acceptor:
 
     # Requests.
 
-    def _do(self, request: Request) -> Any:
+    def _do(self, request: AcceptorRequest) -> Any:
         state = self.state
         match request:
-            case Look():
+            case GetState():
                 return state
-            case Found(members):
+            case Bootstrap(members):
                 if not state.members:
                     self._set(_changed(state, members=members, former=members))
                 return self.state.members == members
-            case Believe(nonce):
+            case RestoreVote(nonce):
                 if nonce == state.nonce:
                     return self._set(_changed(state, votes=True, is_primary=False))
             case Verify(held):
@@ -142,7 +142,7 @@ class Acceptor:
                 is_new = state.promised < ballot
                 if state.votes and (is_new or (state.promised == ballot and not self._has("once"))):
                     return self._set(_changed(state, promised=ballot))
-            case Start(ballot, members, former, admits):
+            case StartBallot(ballot, members, former, admits):
                 if state.votes and state.promised == ballot:
                     return self._set(
                         _changed(
@@ -150,22 +150,22 @@ class Acceptor:
                             former=former if self._has("open") else members,
                         )
                     )  # fmt: skip
-            case Open(ballot):
+            case OpenBallot(ballot):
                 if self._is_in(ballot) and state.is_primary:
                     return self._set(_changed(state, former=state.members))
             case Append():
                 return self._append(request)
             case Accept():
                 return self._accept(request)
-            case Read(ballot):
+            case PrimaryRead(ballot):
                 if self._is_primary(ballot):
-                    return Seen(state.last, self.tables.history)
-            case Confirm(ballot):
+                    return ReadResult(state.last, self.tables.history)
+            case ConfirmBallot(ballot):
                 if self._is_in(ballot):
-                    return Held(state.id, ballot, state.last)
+                    return LogPosition(state.id, ballot, state.last)
         return None
 
-    def _verify(self, held: Held) -> State:
+    def _verify(self, held: LogPosition) -> AcceptorState:
         state = self.state
         if position(state) < position(held):
             self._nonces += 1
@@ -183,7 +183,7 @@ class Acceptor:
         state = self.state
         return self._is_in(ballot) and state.is_primary and state.members == state.former
 
-    def _append(self, append: Append) -> Written | None:
+    def _append(self, append: Append) -> AppendResult | None:
         if not self._is_primary(append.ballot):
             return None
         if self.state.last < append.known and self._has("known slots"):
@@ -195,16 +195,16 @@ class Acceptor:
             history += (write,)
             stands = write.key in self._standing()
             if stands == (write.value is None):
-                rows.append(Row(write.key, last, last, write.value))
+                rows.append(EntryRow(write.key, last, last, write.value))
         chosen = max(self.state.chosen, append.known)
         self._set(
             self._noted(_changed(self.state, last=last, chosen=chosen), append), rows, history
         )
         above = [row for row in rows if row.slot > append.known]
         trimmed = self.state.trimmed if self._has("deletions") else 0
-        return Written(append.known, last, trimmed, above, history)
+        return AppendResult(append.known, last, trimmed, above, history)
 
-    def _accept(self, accept: Accept) -> Held | None:
+    def _accept(self, accept: Accept) -> LogPosition | None:
         state, written = self.state, accept.written
         is_here = self._is_in(accept.ballot) or (
             not self._has("this ballot") and state.votes and state.promised <= accept.ballot
@@ -215,7 +215,7 @@ class Acceptor:
         rows, history = self.tables.rows, self.tables.history
         if written.last > state.last:
             rows += tuple(row for row in written.rows if row.slot > state.last)
-            history += written.answer[len(history) : written.last]
+            history += written.result[len(history) : written.last]
         last = max(state.last, written.last)
         state = _changed(
             state,
@@ -224,7 +224,7 @@ class Acceptor:
             former=state.members,
         )
         self._set(self._noted(state, accept), rows, history)
-        return Held(state.id, accept.ballot, last)
+        return LogPosition(state.id, accept.ballot, last)
 
     def copy(self, ballot: int) -> Copied | None:
         """At the primary, for one that joins."""
@@ -233,12 +233,12 @@ class Acceptor:
             return None
         return Copied(state, self.tables.rows, self.tables.history)
 
-    def join(self, copied: Copied) -> Held | None:
+    def join(self, copied: Copied) -> LogPosition | None:
         state, primary = self.state, copied.state
         own = state if self._has("promise") else _changed(state, promised=0)
         theirs = primary if self._has("deletions") else _changed(primary, trimmed=0)
         theirs = theirs if self._has("admitted") else _changed(theirs, admits=Everybody())
-        known = joins_from(own, theirs)
+        known = retained_slot(own, theirs)
         if known is None:
             return None
         kept = known if self._has("truncate") or not known else state.last
@@ -257,9 +257,9 @@ class Acceptor:
         )  # fmt: skip
         self.disk = self.tables
         self.check()
-        return Held(state.id, primary.ballot, last)
+        return LogPosition(state.id, primary.ballot, last)
 
-    def _noted(self, state: State, request: Append | Accept) -> State:
+    def _noted(self, state: AcceptorState, request: Append | Accept) -> AcceptorState:
         notes = dict(state.notes)
         for note in request.notes:
             former = notes.get(note.id)
@@ -268,13 +268,15 @@ class Acceptor:
         return _changed(state, notes=notes)
 
     def _standing(self) -> dict[str, str]:
-        newest: dict[str, Row] = {}
+        newest: dict[str, EntryRow] = {}
         for row in self.tables.rows:
             if row.key not in newest or newest[row.key].slot < row.slot:
                 newest[row.key] = row
         return {key: row.value for key, row in newest.items() if row.value is not None}
 
-    def _set(self, state: State, rows: Any = None, history: History | None = None) -> State:
+    def _set(
+        self, state: AcceptorState, rows: Any = None, history: History | None = None
+    ) -> AcceptorState:
         tables = self.tables
         self.tables = Tables(
             state,
@@ -284,5 +286,5 @@ class Acceptor:
         return state
 
 
-def _changed(state: State, **changes: Any) -> State:
+def _changed(state: AcceptorState, **changes: Any) -> AcceptorState:
     return msgspec.structs.replace(state, **changes)

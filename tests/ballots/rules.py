@@ -7,60 +7,60 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import Ask, Plan, Proposer, View
-from syncpoint.coordinator.paxos.requests import Held, Read, Seen, State
+from syncpoint.coordinator.paxos.proposer import BallotView, Broadcast, Plan, Proposer
+from syncpoint.coordinator.paxos.requests import AcceptorState, LogPosition, PrimaryRead, ReadResult
 
 
 class AnyMinority(Proposer):
-    def suffice(self, answers: Sequence[Any]) -> bool:
+    def is_quorum(self, answers: Sequence[Any]) -> bool:
         return any(answers)
 
 
 class LongestLog(Proposer):
-    def best(self, given: dict[int, State]) -> int:
+    def choose_primary(self, given: dict[int, AcceptorState]) -> int:
         return max(given, key=lambda each: given[each].last)
 
 
 class Unconfirmed(Proposer):
-    def read(self, view: View, work: Any) -> Plan[Seen | None]:
-        (seen,) = yield Ask([(view.primary, Read(view.ballot, work))])
+    def read(self, view: BallotView, work: Any) -> Plan[ReadResult | None]:
+        (seen,) = yield Broadcast([(view.primary, PrimaryRead(view.ballot, work))])
         if seen is None:
-            self._leave(view)
+            self._abandon_view(view)
         return seen  # type: ignore[no-any-return]
 
 
 class Credulous(Proposer):
-    def suspect(self, state: State, states: dict[int, State]) -> Held | None:
+    def suspect(self, state: AcceptorState, states: dict[int, AcceptorState]) -> LogPosition | None:
         return super().suspect(state, states) if state.votes else None
 
 
 class TrustsVoters(Proposer):
-    def suspect(self, state: State, states: dict[int, State]) -> Held | None:
+    def suspect(self, state: AcceptorState, states: dict[int, AcceptorState]) -> LogPosition | None:
         return None if state.votes else super().suspect(state, states)
 
 
 class IgnoresFollowers(Proposer):
-    def suspect(self, state: State, states: dict[int, State]) -> Held | None:
+    def suspect(self, state: AcceptorState, states: dict[int, AcceptorState]) -> LogPosition | None:
         return super().suspect(msgspec.structs.replace(state, is_primary=False), states)
 
 
 class BelievesAll(Proposer):
-    def select_believed(self, states: dict[int, State]) -> list[int]:
-        return [place for place in states if self.is_believable(place, states)]
+    def select_votes_to_restore(self, states: dict[int, AcceptorState]) -> list[int]:
+        return [place for place in states if self.may_restore_vote(place, states)]
 
 
 class IgnoresRestarted(Proposer):
-    def has_newest_log(self, states: dict[int, State]) -> bool:
+    def has_newest_log(self, states: dict[int, AcceptorState]) -> bool:
         return True
 
 
 class Impatient(Proposer):
-    def suffice_to_believe(self, answers: Sequence[Any]) -> bool:
-        return self.suffice(answers)
+    def is_enough_to_restore_votes(self, answers: Sequence[Any]) -> bool:
+        return self.is_quorum(answers)
 
 
 class ReadsShortLog(Proposer):
-    def is_complete(self, seen: Seen, known: int) -> bool:
+    def is_complete(self, seen: ReadResult, known: int) -> bool:
         return True
 
 
@@ -77,11 +77,11 @@ class Everybody(frozenset[str]):
 class AtOnce(Proposer):
     """It believes nobody, so that every crash leads to a copy."""
 
-    def is_believable(self, database: int, states: dict[int, State]) -> bool:
+    def may_restore_vote(self, database: int, states: dict[int, AcceptorState]) -> bool:
         return False
 
-    def _view_of(self, states: dict[int, State]) -> View | None:
-        view = super()._view_of(states)
+    def _find_open_view(self, states: dict[int, AcceptorState]) -> BallotView | None:
+        view = super()._find_open_view(states)
         return view and msgspec.structs.replace(view, admits=Everybody())
 
 

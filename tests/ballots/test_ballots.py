@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint.coordinator.paxos.proposer import Ask, Pause, Plan, Proposer
-from syncpoint.coordinator.paxos.requests import Held, Request, Start
+from syncpoint.coordinator.paxos.proposer import Backoff, Broadcast, Plan, Proposer
+from syncpoint.coordinator.paxos.requests import AcceptorRequest, LogPosition, StartBallot
 from tests.ballots.acceptor import Broken, Copied, Write
 from tests.ballots.rules import RULES
 from tests.ballots.world import Call, World, breaks
@@ -48,7 +48,9 @@ class Story:
         for _ in self.steps(process, self.world._write(process, Write(value, value)), lost):
             pass
 
-    def steps(self, process: Proposer, plan: Plan[None], lost: Collection[int]) -> Iterator[Ask]:
+    def steps(
+        self, process: Proposer, plan: Plan[None], lost: Collection[int]
+    ) -> Iterator[Broadcast]:
         """Yields what is asked, before anybody hears it."""
         answers: Any = None
         while True:
@@ -56,7 +58,7 @@ class Story:
                 ask = plan.send(answers)
             except StopIteration:
                 return
-            if isinstance(ask, Pause):
+            if isinstance(ask, Backoff):
                 answers = None
                 continue
             yield ask
@@ -68,15 +70,15 @@ class Story:
                 None if place == self.slow else answer
                 for (place, _), answer in zip(ask.calls, answers, strict=True)
             ]
-            if ask.patience and ask.suffice(prompt):
+            if ask.waits_for_stragglers and ask.is_enough(prompt):
                 answers = prompt
 
-    def _ask(self, process: Proposer, place: int, request: Request) -> Any:
+    def _ask(self, process: Proposer, place: int, request: AcceptorRequest) -> Any:
         answer = self.world._execute(Call(place, request))
         if isinstance(answer, Copied):
             answer = self.world._execute(Call(place, answer))
-        if isinstance(answer, Held):
-            process.heard(answer)
+        if isinstance(answer, LogPosition):
+            process.note_position(answer)
         return answer
 
 
@@ -89,8 +91,8 @@ def test_a_restored_database_joins_no_ballot_that_was_there_before(without: str)
     backup = restored.disk
     for value in ("second", "third"):  # the others remember that it had them
         story.write(one, value)
-    begun = story.steps(other, other.find(), lost={0})
-    while not isinstance(next(begun).calls[0][1], Start):
+    begun = story.steps(other, other.find_view(), lost={0})
+    while not isinstance(next(begun).calls[0][1], StartBallot):
         pass
     restored.crash(backup)
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import Ask, Pause, Plan, Proposer
-from syncpoint.coordinator.paxos.requests import Held, Join, Request
+from syncpoint.coordinator.paxos.proposer import Backoff, Broadcast, Plan, Proposer
+from syncpoint.coordinator.paxos.requests import AcceptorRequest, JoinBallot, LogPosition
 from tests.ballots.acceptor import Acceptor, Broken, Copied, History, Tables, Write
 from tests.ballots.rules import RULES
 
@@ -25,7 +25,7 @@ class Call(msgspec.Struct):
     """A request on its way to the database at this place; one that joins has the copy first."""
 
     place: int
-    request: Request | Copied
+    request: AcceptorRequest | Copied
     answer: Any = None
     is_over: bool = False
 
@@ -36,12 +36,12 @@ class Worker:
     def __init__(self, proposer: Proposer, life: Iterator[Any]) -> None:
         self.proposer = proposer
         self.life: Any = life
-        self.ask: Ask | Pause = next(self.life)
+        self.ask: Broadcast | Backoff = next(self.life)
         self.calls = self._calls()
         self.is_over = False
 
     def _calls(self) -> list[Call]:
-        if isinstance(self.ask, Pause):
+        if isinstance(self.ask, Backoff):
             return []
         return [Call(place, request) for place, request in self.ask.calls]
 
@@ -50,7 +50,7 @@ class Worker:
         return [call.answer for call in self.calls]
 
     def go_on(self) -> None:
-        answers = None if isinstance(self.ask, Pause) else self.answers
+        answers = None if isinstance(self.ask, Backoff) else self.answers
         try:
             self.ask = self.life.send(answers)
         except StopIteration:
@@ -133,7 +133,7 @@ class World:
             if len(self.acceptors) > self.count and draw.random() < 0.3:
                 yield from self._change(proposer)
             if draw.random() < 0.1 and proposer.view is not None:
-                yield from proposer.bring_all(proposer.view)
+                yield from proposer.catch_up_all(proposer.view)
             value = None if draw.random() < 0.2 else f"{self.draw.getrandbits(20)}.{number}"
             yield from self._write(proposer, Write(draw.choice("xyz"), value))
         yield from self._read(proposer)
@@ -141,21 +141,21 @@ class World:
     def _write(self, proposer: Proposer, write: Write) -> Plan[None]:
         for _ in range(6):
             if proposer.view is None:
-                yield from proposer.find()
+                yield from proposer.find_view()
             if proposer.view is not None:
                 written = yield from proposer.write(proposer.view, (write,))
                 if written is not None:
-                    return self._tell(written.answer[: written.last])
+                    return self._tell(written.result[: written.last])
 
     def _read(self, proposer: Proposer) -> Plan[None]:
         for _ in range(4):
             before = len(self.told)
             if proposer.view is None:
-                yield from proposer.find()
+                yield from proposer.find_view()
             if proposer.view is not None:
                 seen = yield from proposer.read(proposer.view, ())
                 if seen is not None:
-                    return self._tell(seen.answer[: seen.last], before)
+                    return self._tell(seen.result[: seen.last], before)
 
     def _change(self, proposer: Proposer) -> Plan[None]:
         """Replace a member by a database that is none."""
@@ -163,7 +163,7 @@ class World:
         if view is not None:
             others = [each.state.id for each in self.acceptors if each.state.id not in view.members]
             gone = draw.choice(sorted(view.members))
-            yield from proposer.find((view.members - {gone}) | {draw.choice(others)})
+            yield from proposer.find_view((view.members - {gone}) | {draw.choice(others)})
 
     def _tell(self, log: History, before: int = 0) -> None:
         """What is told extends, or is extended by, what was; and it is never older."""
@@ -194,16 +194,16 @@ class World:
                     return
                 if fate == "done":
                     call.answer = answer
-                    if isinstance(answer, Held):
-                        worker.proposer.heard(answer)
+                    if isinstance(answer, LogPosition):
+                        worker.proposer.note_position(answer)
             elif fate == "late":
                 self.late.append(Call(call.place, call.request))
             call.is_over = True
         waiting = [call for call in worker.calls if not call.is_over]
         if (
             waiting
-            and isinstance(worker.ask, Ask)
-            and worker.ask.suffice(worker.answers)
+            and isinstance(worker.ask, Broadcast)
+            and worker.ask.is_enough(worker.answers)
             and draw.random() < 0.5
         ):
             self.late += [Call(call.place, call.request) for call in waiting]
@@ -216,7 +216,7 @@ class World:
         match call.request:
             case Copied():
                 return acceptor.join(call.request)
-            case Join(ballot, primary):
+            case JoinBallot(ballot, primary):
                 return self.acceptors[primary].copy(ballot)
             case _:
                 return acceptor.do(call.request)
@@ -288,8 +288,8 @@ class RestoredWorld(World):
         worker = Worker(proposer, self._write(proposer, Write("restored", "yes")))
         loss, self.loss = self.loss, 0.0
         while not worker.is_over:
-            if is_prompt and isinstance(worker.ask, Ask) and worker.ask.patience:
-                worker.ask = Ask(worker.ask.calls)
+            if is_prompt and isinstance(worker.ask, Broadcast) and worker.ask.waits_for_stragglers:
+                worker.ask = Broadcast(worker.ask.calls)
             self._step(worker)
         self.loss = loss
         if len(self.told) == before:

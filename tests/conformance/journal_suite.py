@@ -12,7 +12,7 @@ import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.log.journal import ENTRY_BYTES_MAX, Journal, SagaRun
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart
 from tests.conformance.log_suite import Check, Place
 
@@ -227,7 +227,7 @@ async def appends_are_not_subject_to_the_horizon(place: Place) -> None:
 @journal_check
 async def what_no_log_can_keep_is_refused(place: Place) -> None:
     log = await opened(place)
-    longest = b"x" * ENTRY_BYTES_MAX
+    longest = b"x" * MAX_ENTRY_BYTES
     run = await started(place, log, "17", longest)
     for call in (
         log.append(run, 1, longest + b"x"),

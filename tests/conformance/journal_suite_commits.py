@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.log.base import BelowHorizon, ClaimHeld, KeyState, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, ClaimHeld, KeyState, Proposal, Recorded
 from syncpoint.coordinator.log.journal import SagaRun, SagaUndecided, step_claim
 from syncpoint.coordinator.model import (
     ABORT,
@@ -135,7 +135,7 @@ async def a_commit_starts_its_sagas(place: Place) -> None:
     assert await other.start_saga(start_of(place, "18")) == SagaRun(starts[1])
     assert await other.append(starts[1].run, 0, b"first") == b"first"
     again = stands(await other.propose(proposal))
-    assert (again.record, again.ours) == (first.record, False), "its own sagas do not refuse it"
+    assert (again.record, again.created) == (first.record, False), "its own sagas do not refuse it"
     assert await shown(one, 10) == [start.run for start in starts[:2]]
 
 
@@ -146,7 +146,7 @@ async def what_does_not_commit_starts_nothing(place: Place) -> None:
     starts = (start_of(place, "17"),)
     await log.propose(Proposal(aborted, ABORT, sagas=starts))
     commit = place.commit(aborted, "orders")
-    assert not stands(await log.propose(Proposal(aborted, commit, sagas=starts))).ours
+    assert not stands(await log.propose(Proposal(aborted, commit, sagas=starts))).created
     await log.raise_horizon(late)
     below = await log.propose(Proposal(refused, place.commit(refused, "orders"), sagas=starts))
     assert isinstance(below, BelowHorizon)
@@ -173,7 +173,7 @@ async def a_taken_saga_id_refuses_a_commit(place: Place) -> None:
     same_run = SagaStart("19", run, "place_order")
     refused = await one.propose(Proposal(transaction, decision, sagas=(same_run,)))
     assert refused == ClaimHeld(same_run.claim, TransactionId(run))
-    assert stands(await one.propose(Proposal(transaction, ABORT, (), b"", (taken,)))).ours
+    assert stands(await one.propose(Proposal(transaction, ABORT, (), b"", (taken,)))).created
 
 
 @journal_check
@@ -188,7 +188,7 @@ async def one_of_the_commits_racing_for_a_saga_id_wins(place: Place) -> None:
                 for n, (each, start) in enumerate(zip(ids, starts, strict=True))
             )
         )
-        won = [n for n, answer in enumerate(answers) if isinstance(answer, Stands)]
+        won = [n for n, answer in enumerate(answers) if isinstance(answer, Recorded)]
         assert len(won) == 1
         assert await logs[0].find_saga(f"{number}") == SagaRun(starts[won[0]])
 

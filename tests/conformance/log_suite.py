@@ -15,13 +15,13 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
+    CompletionMark,
+    DecisionRecord,
     KeyState,
     Log,
     LogIdentity,
-    Mark,
     Proposal,
-    Record,
-    Stands,
+    Recorded,
 )
 from syncpoint.coordinator.model import (
     ABORT,
@@ -96,13 +96,13 @@ def check(function: Check) -> Check:
     return function
 
 
-def stands(answer: object) -> Stands:
-    assert isinstance(answer, Stands), answer
+def stands(answer: object) -> Recorded:
+    assert isinstance(answer, Recorded), answer
     return answer
 
 
 async def finish_all(log: Log, decision: Decision) -> None:
-    await log.finish([Mark(each.xid.transaction, each.id) for each in decision.branches])
+    await log.finish([CompletionMark(each.xid.transaction, each.id) for each in decision.branches])
 
 
 @check
@@ -111,8 +111,8 @@ async def a_commit_stands_as_it_was_proposed(place: Place) -> None:
     transaction = place.draw()
     decision = place.commit(transaction, "orders", "stock")
     answer = stands(await log.propose(Proposal(transaction, decision, attachment=b"result")))
-    assert answer.ours
-    assert answer.record == Record(transaction, decision, b"result")
+    assert answer.created
+    assert answer.record == DecisionRecord(transaction, decision, b"result")
     assert (await log.read(transaction)).record == answer.record
 
 
@@ -122,7 +122,7 @@ async def an_abort_is_finished_and_keeps_no_attachment(place: Place) -> None:
     transaction = place.draw()
     proposal = Proposal(transaction, ABORT, (KEY,), b"result")
     record = stands(await log.propose(proposal)).record
-    assert record == Record(transaction, ABORT)
+    assert record == DecisionRecord(transaction, ABORT)
     assert record.finished
     assert (await log.read(transaction)).record == record
     assert await log.read_key(KEY) == KeyState()
@@ -138,7 +138,7 @@ async def a_repeated_proposal_finds_its_own_record(place: Place) -> None:
     first = stands(await log.propose(proposal))
     again = stands(await log.propose(proposal))
     assert again.record == first.record
-    assert (first.ours, again.ours) == (True, False)
+    assert (first.created, again.created) == (True, False)
 
 
 @check
@@ -155,7 +155,7 @@ async def racing_proposals_agree(place: Place) -> None:
         )
         records = [stands(answer).record for answer in answers]
         assert all(record == records[0] for record in records)
-        winners = [n for n, answer in enumerate(answers) if stands(answer).ours]
+        winners = [n for n, answer in enumerate(answers) if stands(answer).created]
         assert len(winners) == 1
         assert records[0].decision == proposals[winners[0]].decision
 
@@ -170,7 +170,7 @@ async def the_first_proposal_wins_and_the_second_obeys(place: Place) -> None:
         await one.propose(Proposal(transaction, first))
         answer = stands(await other.propose(Proposal(transaction, second)))
         assert answer.record.decision == first
-        assert not answer.ours
+        assert not answer.created
         assert (await one.read(transaction)).record == answer.record
 
 
@@ -183,7 +183,7 @@ async def duplicates_proposed_together_are_taken_in_order(place: Place) -> None:
     answers = await asyncio.gather(
         *(log.propose(Proposal(transaction, decision)) for decision in decisions)
     )
-    assert [stands(answer).ours for answer in answers] == [True, False, False, False]
+    assert [stands(answer).created for answer in answers] == [True, False, False, False]
     assert {stands(answer).record.decision.verdict for answer in answers} == {Verdict.COMMIT}
 
 
@@ -197,7 +197,7 @@ async def below_the_horizon_nothing_is_recorded(place: Place) -> None:
     assert await log.propose(Proposal(early, ABORT)) == BelowHorizon(late)
     reading = await log.read(early)
     assert (reading.record, reading.horizon) == (None, late)
-    assert stands(await log.propose(Proposal(late, ABORT))).ours
+    assert stands(await log.propose(Proposal(late, ABORT))).created
 
 
 @check
@@ -218,7 +218,7 @@ async def a_standing_record_is_returned_below_the_horizon(place: Place) -> None:
     await log.raise_horizon(place.draw())
     for decision in (proposal.decision, ABORT):
         again = stands(await log.propose(Proposal(transaction, decision, (KEY,))))
-        assert again == Stands(first.record, ours=False)
+        assert again == Recorded(first.record, created=False)
 
 
 @check
@@ -254,7 +254,7 @@ async def the_first_answer_of_a_last_resource_stands(place: Place) -> None:
     transaction = place.draw()
     decision = place.delegated(transaction, "orders")
     record = stands(await one.propose(Proposal(transaction, decision, (KEY,), b"result"))).record
-    assert record == Record(transaction, decision, b"result")
+    assert record == DecisionRecord(transaction, decision, b"result")
     await finish_all(one, decision)
     unresolved = (await one.read(transaction)).record
     assert unresolved is not None and not unresolved.finished
@@ -296,5 +296,5 @@ async def reads_see_every_answer_given_before(place: Place) -> None:
         decision = place.commit(transaction, "orders")
         await one.propose(Proposal(transaction, decision, (claim,)))
         reading, state = await asyncio.gather(other.read(transaction), other.read_key(claim))
-        assert reading.record == Record(transaction, decision)
+        assert reading.record == DecisionRecord(transaction, decision)
         assert state == KeyState(transaction, True)

@@ -8,20 +8,20 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
-    Attempt,
     BelowHorizon,
+    CompletionMark,
+    DecisionRecord,
     Incident,
+    KeyAttempt,
     KeyState,
     Log,
-    Mark,
     Proposal,
-    Record,
-    Stands,
+    Recorded,
     Word,
 )
 from syncpoint.coordinator.model import (
     ABORT,
-    EndingKind,
+    BranchOutcomeKind,
     TransactionId,
     Verdict,
     id_floor,
@@ -70,9 +70,9 @@ async def a_scan_shows_records_as_they_stand(place: Place) -> None:
     transaction = place.draw()
     decision = place.delegated(transaction, "orders", "stock")
     await log.propose(Proposal(transaction, decision, attachment=b"result"))
-    await log.finish([Mark(transaction, decision.branches[1].id)])
+    await log.finish([CompletionMark(transaction, decision.branches[1].id)])
     await log.record_answer(transaction, Verdict.COMMIT)
-    expected = Record(
+    expected = DecisionRecord(
         transaction, decision, b"result", Verdict.COMMIT, frozenset({decision.branches[1].id})
     )
     assert (await log.scan(None, 10)).records == (expected,)
@@ -92,7 +92,7 @@ async def marks_finish_a_commit_branch_by_branch(place: Place) -> None:
         ([first, second], {first, second}),
         ([third], {first, second, third}),
     ):
-        await log.finish([Mark(transaction, branch) for branch in marks])
+        await log.finish([CompletionMark(transaction, branch) for branch in marks])
         record = (await log.read(transaction)).record
         assert record is not None
         assert record.ended == ended
@@ -109,16 +109,16 @@ async def a_mark_of_what_is_not_named_is_passed_over(place: Place) -> None:
         delegated: place.delegated(delegated, "orders"),
         aborted: ABORT,
     }
-    strangers = [Mark(absent, place.branch(absent, "orders").id)]
+    strangers = [CompletionMark(absent, place.branch(absent, "orders").id)]
     for each, decision in decisions.items():
         await log.propose(Proposal(each, decision))
-        strangers.append(Mark(each, place.branch(each, "orders").id))
+        strangers.append(CompletionMark(each, place.branch(each, "orders").id))
     last_resource = decisions[delegated].last_resource
     assert last_resource is not None
-    strangers.append(Mark(delegated, last_resource.id))
+    strangers.append(CompletionMark(delegated, last_resource.id))
     await log.finish(strangers)
     for each, decision in decisions.items():
-        assert (await log.read(each)).record == Record(each, decision)
+        assert (await log.read(each)).record == DecisionRecord(each, decision)
     assert (await log.read(absent)).record is None
     await log.finish([])
 
@@ -137,7 +137,7 @@ async def only_what_is_finished_and_below_the_horizon_is_forgotten(place: Place)
     await log.propose(Proposal(above, ABORT))
     await finish_all(log, done)
     await finish_all(log, delegated)
-    await log.finish([Mark(partial, half.branches[0].id)])
+    await log.finish([CompletionMark(partial, half.branches[0].id)])
     assert await log.forget(100, claims_before_ms=0) == 0, "the horizon is below all of them"
     await log.raise_horizon(above)
     assert await log.forget(100, claims_before_ms=0) == 2
@@ -218,7 +218,7 @@ async def one_of_many_exchanges_what_is_kept(place: Place) -> None:
     asked = [one.exchange(*each) for each in zip(names, "abc", expected, strict=True)]
     proposed = one.propose(Proposal(place.draw(), ABORT))  # together with other writes
     assert await asyncio.gather(*asked) == ["a", "old", "c"]
-    assert isinstance(await proposed, Stands)
+    assert isinstance(await proposed, Recorded)
 
 
 @check
@@ -251,7 +251,7 @@ async def an_incident_is_kept_until_it_is_acknowledged(place: Place) -> None:
     decision = place.commit(transaction, "orders", "stock")
     await one.propose(Proposal(transaction, decision))
     gid = str(decision.branches[0].xid)
-    later = Incident(gid, "orders", EndingKind.HEURISTIC_ROLLBACK, "it was gone", 2_000)
+    later = Incident(gid, "orders", BranchOutcomeKind.HEURISTIC_ROLLBACK, "it was gone", 2_000)
     earlier = Incident("sp:foreign", "stock", None, "below the horizon", 1_000)
     await one.report(later)
     await one.report(earlier)
@@ -310,7 +310,7 @@ async def words_and_incidents_leave_each_other_alone(place: Place) -> None:
     decision = place.commit(transaction, "orders")
     await log.propose(Proposal(transaction, decision))
     gid = str(decision.branches[0].xid)
-    incident = Incident(gid, "orders", EndingKind.HEURISTIC_ROLLBACK, "it was gone", 1_000)
+    incident = Incident(gid, "orders", BranchOutcomeKind.HEURISTIC_ROLLBACK, "it was gone", 1_000)
     await log.report(incident)
     word = await log.give_word(Word(gid, None, "paid by hand", "ann", 2_000))
     assert list(await log.incidents()) == [incident]
@@ -328,12 +328,12 @@ async def reopening_keeps_everything(place: Place) -> None:
     identity = place.identity
     transaction, pending = place.draw(), place.draw()
     decision = place.commit(transaction, "orders")
-    attempt = Attempt(transaction, 10_000, MEMBER)
+    attempt = KeyAttempt(transaction, 10_000, MEMBER)
     await log.name_attempt(KEY, attempt, None)
     record = stands(await log.propose(Proposal(transaction, decision, (KEY,), b"result"))).record
     unfinished = place.delegated(pending, "orders", "stock")
     await log.propose(Proposal(pending, unfinished))
-    await log.finish([Mark(pending, unfinished.branches[0].id)])
+    await log.finish([CompletionMark(pending, unfinished.branches[0].id)])
     await log.record_answer(pending, Verdict.COMMIT)
     horizon = await log.raise_horizon(place.draw())
     resource = await log.register("orders", "system 7", REGISTERED_MS)
@@ -348,7 +348,9 @@ async def reopening_keeps_everything(place: Place) -> None:
     assert (await log.read(transaction)).horizon == horizon
     assert (await log.scan(None, 10)).records == (
         record,
-        Record(pending, unfinished, b"", Verdict.COMMIT, frozenset({unfinished.branches[0].id})),
+        DecisionRecord(
+            pending, unfinished, b"", Verdict.COMMIT, frozenset({unfinished.branches[0].id})
+        ),
     )
     assert await log.read_key(KEY) == KeyState(transaction, True, b"result", attempt)
     assert await log.resources() == (resource,)
@@ -366,7 +368,7 @@ async def closing_twice_is_harmless_and_closed_is_unavailable(place: Place) -> N
     for call in (log.propose(Proposal(transaction, ABORT)), log.read(transaction)):
         with pytest.raises(LogUnavailable):
             await call
-    assert stands(await other.propose(Proposal(transaction, ABORT))).ours
+    assert stands(await other.propose(Proposal(transaction, ABORT))).created
 
 
 @check
@@ -376,7 +378,7 @@ async def closing_finishes_what_was_accepted(place: Place) -> None:
     tasks = [asyncio.ensure_future(log.propose(Proposal(each, ABORT))) for each in ids]
     await asyncio.sleep(0)  # each task has handed its proposal over
     await log.close()
-    assert all(stands(answer).ours for answer in await asyncio.gather(*tasks))
+    assert all(stands(answer).created for answer in await asyncio.gather(*tasks))
     log = await place.open()
     assert await scanned(log, 100, unfinished_only=False) == ids
 

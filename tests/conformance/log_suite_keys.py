@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from syncpoint.coordinator.log.base import Attempt, ClaimHeld, KeyState, Proposal, Stands
+from syncpoint.coordinator.log.base import ClaimHeld, KeyAttempt, KeyState, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Claim, TransactionId, Verdict, id_time_ms
 from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, Place, check, finish_all, stands
 
 
-def attempt_of(transaction: TransactionId) -> Attempt:
+def attempt_of(transaction: TransactionId) -> KeyAttempt:
     """Another time for each transaction, so that no attempt passes for another one."""
-    return Attempt(transaction, id_time_ms(transaction) % 100_000, MEMBER)
+    return KeyAttempt(transaction, id_time_ms(transaction) % 100_000, MEMBER)
 
 
 @check
@@ -24,7 +24,7 @@ async def a_held_claim_refuses_a_commit(place: Place) -> None:
     assert (await one.read(second)).record is None
     assert await one.read_key(KEY) == KeyState(holder, True)
     assert await one.read_key(OTHER_KEY) == KeyState(), "a refused commit takes no claim"
-    assert stands(await one.propose(Proposal(second, ABORT, (KEY,)))).ours
+    assert stands(await one.propose(Proposal(second, ABORT, (KEY,)))).created
 
 
 @check
@@ -42,11 +42,11 @@ async def one_of_two_racing_for_a_claim_wins(place: Place) -> None:
         winners = [
             each
             for each, answer in zip(ids, answers, strict=True)
-            if isinstance(answer, Stands) and answer.ours
+            if isinstance(answer, Recorded) and answer.created
         ]
         assert len(winners) == 1
         assert await logs[0].read_key(claim) == KeyState(winners[0], True)
-        losers = [answer for answer in answers if not isinstance(answer, Stands)]
+        losers = [answer for answer in answers if not isinstance(answer, Recorded)]
         assert losers == [ClaimHeld(claim, winners[0])] * 3
 
 
@@ -55,7 +55,7 @@ async def the_same_claim_twice_in_a_proposal_is_one(place: Place) -> None:
     log = await place.open()
     transaction = place.draw()
     proposal = Proposal(transaction, place.commit(transaction, "orders"), (KEY, KEY), b"result")
-    assert stands(await log.propose(proposal)).ours
+    assert stands(await log.propose(proposal)).created
     assert await log.read_key(KEY) == KeyState(transaction, True, b"result")
 
 
@@ -70,7 +70,7 @@ async def an_answer_of_abort_frees_the_claims(place: Place) -> None:
     assert record is not None and record.finished
     assert await log.read_key(KEY) == KeyState()
     proposal = Proposal(following_attempt, place.commit(following_attempt, "orders"), (KEY,))
-    assert stands(await log.propose(proposal)).ours
+    assert stands(await log.propose(proposal)).created
 
 
 @check
@@ -112,7 +112,7 @@ async def claims_outlive_their_records_and_the_horizon(place: Place) -> None:
     await log.forget(10, claims_before_ms=taken_ms + 1)
     for claim in (KEY, OTHER_KEY):
         assert await log.read_key(claim) == KeyState()
-    assert stands(await log.propose(again)).ours
+    assert stands(await log.propose(again)).created
 
 
 @check

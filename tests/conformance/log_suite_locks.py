@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint.coordinator.log.base import (
-    LASTING_MS,
-    Attempt,
+    PERMANENT_TIMEOUT_MS,
     ClaimHeld,
-    LockGone,
+    KeyAttempt,
+    LockNotHeld,
     Proposal,
-    Stands,
+    Recorded,
 )
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, TransactionId, Verdict, id_time_ms
 from tests.conformance.log_suite import KEY, MEMBER, Place, check, stands
 
 
-def named_by(lock: HeldLock, ttl_ms: int = 1_000) -> Attempt:
-    return Attempt(lock.ticket, ttl_ms, MEMBER)
+def named_by(lock: HeldLock, ttl_ms: int = 1_000) -> KeyAttempt:
+    return KeyAttempt(lock.ticket, ttl_ms, MEMBER)
 
 
 def under(place: Place, transaction: TransactionId, *locks: HeldLock) -> Proposal:
@@ -30,22 +30,24 @@ async def a_commit_is_recorded_only_while_its_locks_are_held(place: Place) -> No
     first, second = HeldLock("stock/é", place.draw()), HeldLock("stock/é", place.draw())
     beside = HeldLock("stock", place.draw())
     transaction = place.draw()
-    assert await one.propose(under(place, transaction, first)) == LockGone(first.claim), "no name"
+    assert await one.propose(under(place, transaction, first)) == LockNotHeld(first.claim), (
+        "no name"
+    )
     await one.name_attempt(first.claim, named_by(first), None)
     await one.name_attempt(beside.claim, named_by(beside), None)
-    assert stands(await other.propose(under(place, transaction, first, beside))).ours
+    assert stands(await other.propose(under(place, transaction, first, beside))).created
     await other.name_attempt(second.claim, named_by(second), first.ticket)
     late = place.draw()
     for locks in ((first,), (beside, first)):
-        assert await one.propose(under(place, late, *locks)) == LockGone(first.claim)
+        assert await one.propose(under(place, late, *locks)) == LockNotHeld(first.claim)
     assert (await one.read(late)).record is None
     again = stands(await one.propose(under(place, transaction, first)))
-    assert not again.ours, "a standing record is returned to a former holder too"
-    assert stands(await one.propose(under(place, late, second))).ours
+    assert not again.created, "a standing record is returned to a former holder too"
+    assert stands(await one.propose(under(place, late, second))).created
     delegated = place.draw()
     decision = place.delegated(delegated, "orders")
     refused = Proposal(delegated, decision, (KEY,), locks=(first,))
-    assert await one.propose(refused) == LockGone(first.claim)
+    assert await one.propose(refused) == LockNotHeld(first.claim)
     assert (await one.read_key(KEY)).holder is None, "a refused commit takes no claim"
 
 
@@ -83,14 +85,14 @@ async def locks_are_compared_in_the_write(place: Place) -> None:
         await other.name_attempt(lock.claim, named_by(following), lock.ticket)
         seen = [(await other.read(each)).record for each in transactions]
         for answer, found in zip(await asyncio.gather(*proposing), seen, strict=True):
-            assert isinstance(answer, Stands) == (found is not None)
+            assert isinstance(answer, Recorded) == (found is not None)
 
 
 @check
 async def a_lasting_name_is_not_forgotten(place: Place) -> None:
     log = await place.open()
     lasting, passing = HeldLock("lasting", place.draw()), HeldLock("passing", place.draw())
-    await log.name_attempt(lasting.claim, named_by(lasting, LASTING_MS), None)
+    await log.name_attempt(lasting.claim, named_by(lasting, PERMANENT_TIMEOUT_MS), None)
     await log.name_attempt(passing.claim, named_by(passing), None)
     later = place.draw()
     await log.raise_horizon(later)
@@ -109,7 +111,7 @@ async def the_names_of_a_space_are_listed_in_order(place: Place) -> None:
     log = await place.open()
     keys = sorted(["a", "a\0b", "ab", "b", "é", "\U0001f600"])
     for space, key in [*(("lock", each) for each in keys), ("key", "a"), ("locks", "a")]:
-        attempt = Attempt(place.draw(), len(key), MEMBER)
+        attempt = KeyAttempt(place.draw(), len(key), MEMBER)
         await log.name_attempt(Claim(space, key), attempt, None)
     found = await log.attempts("lock", "", 10)
     assert list(found) == keys

@@ -1,6 +1,6 @@
 """Logs whose journals have one mistake each, which the suite has to find.
 
-Each is a `SagaRegister`, a whole `Register` or a `MemoryLog`, with the check that has to find it.
+Each is a `JournalState`, a whole `LogState` or a `MemoryLog`, with the check that has to find it.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Sequence
 
 import msgspec
 
-from syncpoint.coordinator.log.base import Answer, Proposal
-from syncpoint.coordinator.log.journal import STEPS, Keep, SagaPage, SagaRun
+from syncpoint.coordinator.log.base import Proposal, ProposalResult
+from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.log.saga_register import SagaRegister
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.saga_register import JournalState
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, Verdict
 
 
-class LastStartWins(SagaRegister):
+class LastStartWins(JournalState):
     def start(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
@@ -27,7 +27,7 @@ class LastStartWins(SagaRegister):
         return super().start(start, first, ended_ms=ended_ms)
 
 
-class TellsItsOwnStart(SagaRegister):
+class TellsItsOwnStart(JournalState):
     def start(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
@@ -35,7 +35,7 @@ class TellsItsOwnStart(SagaRegister):
         return msgspec.structs.replace(found, start=start)
 
 
-class WritesFirstEntriesAlways(SagaRegister):
+class WritesFirstEntriesAlways(JournalState):
     """Also that of a start which found another one."""
 
     def start(
@@ -47,7 +47,7 @@ class WritesFirstEntriesAlways(SagaRegister):
         return msgspec.structs.replace(found, entries=1)
 
 
-class LastEntryWins(SagaRegister):
+class LastEntryWins(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -57,7 +57,7 @@ class LastEntryWins(SagaRegister):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class TellsItsOwnEntry(SagaRegister):
+class TellsItsOwnEntry(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -65,7 +65,7 @@ class TellsItsOwnEntry(SagaRegister):
         return None if stands is None else entry
 
 
-class ALateEndCounts(SagaRegister):
+class ALateEndCounts(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -76,7 +76,7 @@ class ALateEndCounts(SagaRegister):
         return stands
 
 
-class AppendsWhereverItIsTold(SagaRegister):
+class AppendsWhereverItIsTold(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -85,7 +85,7 @@ class AppendsWhereverItIsTold(SagaRegister):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class GoesOnAfterTheEnd(SagaRegister):
+class GoesOnAfterTheEnd(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -95,7 +95,7 @@ class GoesOnAfterTheEnd(SagaRegister):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class JournalsOfIds(SagaRegister):
+class JournalsOfIds(JournalState):
     """A journal belongs to its saga's id, so that a sleeper writes into the next run's."""
 
     _known: dict[RunId, str] | None = None
@@ -113,12 +113,14 @@ class JournalsOfIds(SagaRegister):
         return super().append(current, number, entry, ended_ms=ended_ms)
 
 
-class ForgetsTheStartOnly(SagaRegister):
+class ForgetsTheStartOnly(JournalState):
     """What stands in a journal can still be read when its run is gone."""
 
     _left: dict[RunId, list[bytes]] | None = None
 
-    def forget(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> list[RunId]:
+    def forget(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> list[RunId]:
         self._left = {run: each.entries for run, each in self._runs.items()}
         return super().forget(limit, ended_before_ms=ended_before_ms, keep=keep)
 
@@ -127,16 +129,20 @@ class ForgetsTheStartOnly(SagaRegister):
         return tuple(left[first : first + limit]) or super().entries(run, first, limit)
 
 
-class ForgetsWhatGoesOn(SagaRegister):
-    def forget(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> list[RunId]:
+class ForgetsWhatGoesOn(JournalState):
+    def forget(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> list[RunId]:
         gone = sorted(self._runs)[:limit]
         for run in gone:
             self._drop(run)
         return gone
 
 
-class ForgetsTheFirstStarted(SagaRegister):
-    def forget(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> list[RunId]:
+class ForgetsTheFirstStarted(JournalState):
+    def forget(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> list[RunId]:
         gone = [
             run
             for run, each in sorted(self._runs.items())
@@ -147,65 +153,65 @@ class ForgetsTheFirstStarted(SagaRegister):
         return gone
 
 
-class CommitsTakeKeptIds(SagaRegister):
+class CommitsTakeKeptIds(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
-        standing = self._of(start.saga) or self._runs.get(start.run)
+        standing = self._get_by_saga_id(start.saga) or self._runs.get(start.run)
         return None if standing is None else standing.start.run
 
 
-class ShowsTheEnded(SagaRegister):
+class ShowsTheEnded(JournalState):
     def page(self, after: RunId | None, limit: int, *, unended_only: bool = True) -> SagaPage:
         return super().page(after, limit, unended_only=False)
 
 
-class OverlooksWhatAwaits(SagaRegister):
+class OverlooksWhatAwaits(JournalState):
     def oldest(self) -> RunId | None:
         return min((run for run, each in self._runs.items() if each.awaits is None), default=None)
 
 
-class BeginsBeforeTheAnswer(SagaRegister):
+class BeginsBeforeTheAnswer(JournalState):
     def begin(self, starts: Sequence[SagaStart], awaits: TransactionId | None) -> None:
         super().begin(starts, None)
 
 
-class NeverBegins(SagaRegister):
+class NeverBegins(JournalState):
     def resolve(self, transaction: TransactionId, *, commits: bool) -> None:
         super().resolve(transaction, commits=False)
 
 
-class KeepsTheIdsOfAborts(SagaRegister):
+class KeepsTheIdsOfAborts(JournalState):
     def resolve(self, transaction: TransactionId, *, commits: bool) -> None:
         if commits:
             super().resolve(transaction, commits=commits)
 
 
-class TakesNoNoticeOfIds(SagaRegister):
+class TakesNoNoticeOfIds(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
         return None
 
 
-class TakesNoNoticeOfRuns(SagaRegister):
+class TakesNoNoticeOfRuns(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
         return self._ids.get(start.saga)
 
 
-class StartsWithAborts(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class StartsWithAborts(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         if proposal.decision.verdict is Verdict.ABORT:
             self.sagas.begin(proposal.sagas, None)
         return super().propose(proposal)
 
 
-class StartsWhatIsRefused(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class StartsWhatIsRefused(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         answer = super().propose(proposal)
         if proposal.decision.verdict is Verdict.COMMIT:
             self.sagas.begin(proposal.sagas, None)
         return answer
 
 
-class OwnSagasRefuseIt(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class OwnSagasRefuseIt(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         standing = self._records.pop(proposal.transaction, None)
         answer = super().propose(proposal)
         if standing is not None:
@@ -213,22 +219,30 @@ class OwnSagasRefuseIt(Register):
         return answer
 
 
-class ClaimsOfStepsGoWithKeys(Register):
+class ClaimsOfStepsGoWithKeys(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
-        kept = {claim: held for claim, held in self._claims.items() if claim.space != STEPS}
+        kept = {
+            claim: held for claim, held in self._claims.items() if claim.space != STEP_CLAIM_SPACE
+        }
         self._claims = kept
         return gone
 
 
-class ClaimsOfStepsStay(Register):
-    def forget_sagas(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> int:
+class ClaimsOfStepsStay(LogState):
+    def forget_sagas(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> int:
         return len(self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep))
 
 
-class ClaimsOfAllStepsGo(Register):
-    def forget_sagas(self, limit: int, *, ended_before_ms: int, keep: Keep | None = None) -> int:
-        kept = {claim: held for claim, held in self._claims.items() if claim.space != STEPS}
+class ClaimsOfAllStepsGo(LogState):
+    def forget_sagas(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> int:
+        kept = {
+            claim: held for claim, held in self._claims.items() if claim.space != STEP_CLAIM_SPACE
+        }
         self._claims = kept
         return super().forget_sagas(limit, ended_before_ms=ended_before_ms, keep=keep)
 
@@ -280,7 +294,7 @@ class HorizonForJournals(MemoryLog):
         return await super().append(run, number, entry, ended_ms=ended_ms)
 
 
-SAGA_REGISTERS: dict[type[SagaRegister], str] = {
+SAGA_REGISTERS: dict[type[JournalState], str] = {
     LastStartWins: "a_saga_starts_once_under_its_id",
     TellsItsOwnStart: "racing_starts_agree",
     WritesFirstEntriesAlways: "a_first_entry_stands_with_its_start_or_not_at_all",
@@ -302,7 +316,7 @@ SAGA_REGISTERS: dict[type[SagaRegister], str] = {
     TakesNoNoticeOfIds: "one_of_the_commits_racing_for_a_saga_id_wins",
     TakesNoNoticeOfRuns: "a_taken_saga_id_refuses_a_commit",
 }
-REGISTERS: dict[type[Register], str] = {
+REGISTERS: dict[type[LogState], str] = {
     StartsWithAborts: "what_does_not_commit_starts_nothing",
     StartsWhatIsRefused: "a_taken_saga_id_refuses_a_commit",
     OwnSagasRefuseIt: "a_commit_starts_its_sagas",

@@ -11,30 +11,30 @@ from collections.abc import Sequence
 import msgspec
 
 from syncpoint.coordinator.log.base import (
-    Answer,
-    Attempt,
     BelowHorizon,
     ClaimHeld,
+    CompletionMark,
+    KeyAttempt,
     KeyState,
-    LockGone,
-    Mark,
+    LockNotHeld,
     Proposal,
-    Stands,
+    ProposalResult,
+    Recorded,
     Word,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Held, Register
+from syncpoint.coordinator.log.register import HeldClaim, LogState
 from syncpoint.coordinator.model import Claim, TransactionId, id_floor
 
 
-class LastWriterWins(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class LastWriterWins(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         self._records.pop(proposal.transaction, None)
         return super().propose(proposal)
 
 
-class NoHorizon(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class NoHorizon(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         answer = super().propose(proposal)
         if not isinstance(answer, BelowHorizon):
             return answer
@@ -45,20 +45,20 @@ class NoHorizon(Register):
             self.horizon = horizon
 
 
-class HorizonBeforeStandingRecord(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class HorizonBeforeStandingRecord(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         if proposal.transaction < self.horizon:
             return BelowHorizon(self.horizon)
         return super().propose(proposal)
 
 
-class HorizonLowered(Register):
+class HorizonLowered(LogState):
     def raise_horizon(self, to: TransactionId) -> TransactionId:
         self.horizon = to
         return to
 
 
-class ForgetsUnfinished(Register):
+class ForgetsUnfinished(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = sorted(each for each in self._records if each < self.horizon)[:limit]
         for transaction in gone:
@@ -66,7 +66,7 @@ class ForgetsUnfinished(Register):
         return len(gone)
 
 
-class ForgetsAboveHorizon(Register):
+class ForgetsAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = [each for each, record in self._records.items() if record.finished][:limit]
         for transaction in gone:
@@ -74,63 +74,66 @@ class ForgetsAboveHorizon(Register):
         return len(gone)
 
 
-class ClaimsIgnored(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class ClaimsIgnored(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         return super().propose(msgspec.structs.replace(proposal, claims=()))
 
 
-class ClaimsOfAborts(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class ClaimsOfAborts(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         for claim in proposal.claims:
-            self._claims.setdefault(claim, Held(proposal.transaction, b""))
+            self._claims.setdefault(claim, HeldClaim(proposal.transaction, b""))
         return super().propose(proposal)
 
 
-class ClaimsBeforeStandingRecord(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class ClaimsBeforeStandingRecord(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         free = dict(self._claims)
         answer = super().propose(proposal)
         held = [claim for claim in proposal.claims if claim in free]
-        if isinstance(answer, Stands) and not answer.ours and held:
+        if isinstance(answer, Recorded) and not answer.created and held:
             return ClaimHeld(held[0], free[held[0]].holder)
         return answer
 
 
-class ClaimsDieWithTheRecord(Register):
+class ClaimsDieWithTheRecord(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return super().forget(limit, claims_before_ms=1 << 47)
 
 
-class MarksAreWholeCommits(Register):
-    def finish(self, marks: Sequence[Mark]) -> None:
+class MarksAreWholeCommits(LogState):
+    def finish(self, marks: Sequence[CompletionMark]) -> None:
         for mark in marks:
             record = self._records.get(mark.transaction)
             if record is not None:
                 super().finish(
-                    [Mark(mark.transaction, branch.id) for branch in record.decision.branches]
+                    [
+                        CompletionMark(mark.transaction, branch.id)
+                        for branch in record.decision.branches
+                    ]
                 )
 
 
-class LocksIgnored(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class LocksIgnored(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         return super().propose(msgspec.structs.replace(proposal, locks=()))
 
 
-class AnyTicketWillDo(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class AnyTicketWillDo(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         answer = super().propose(proposal)
-        if isinstance(answer, LockGone) and answer.claim in self._attempts:
+        if isinstance(answer, LockNotHeld) and answer.claim in self._attempts:
             return super().propose(msgspec.structs.replace(proposal, locks=()))
         return answer
 
 
-class LocksOfAborts(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class LocksOfAborts(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         gone = [lock for lock in proposal.locks if lock.claim not in self._attempts]
-        return LockGone(gone[0].claim) if gone else super().propose(proposal)
+        return LockNotHeld(gone[0].claim) if gone else super().propose(proposal)
 
 
-class LastingNamesGo(Register):
+class LastingNamesGo(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
         kept = {c: each for c, each in self._attempts.items() if each.transaction >= before}
@@ -138,18 +141,18 @@ class LastingNamesGo(Register):
         return super().forget(limit, claims_before_ms=claims_before_ms)
 
 
-class ListsEveryName(Register):
-    def attempts(self, space: str, after: str, limit: int) -> dict[str, Attempt]:
+class ListsEveryName(LogState):
+    def attempts(self, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
         named = sorted(claim for claim in self._attempts if claim.key > after)
         return {claim.key: self._attempts[claim] for claim in named[:limit]}
 
 
-class AttachmentLost(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class AttachmentLost(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         return super().propose(msgspec.structs.replace(proposal, attachment=b""))
 
 
-class ResultsDieWithTheRecord(Register):
+class ResultsDieWithTheRecord(LogState):
     def read_key(self, claim: Claim) -> KeyState:
         state = super().read_key(claim)
         if state.holder in self._records:
@@ -157,8 +160,8 @@ class ResultsDieWithTheRecord(Register):
         return msgspec.structs.replace(state, attachment=b"")
 
 
-class ResultsOfTheFirstClaimOnly(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class ResultsOfTheFirstClaimOnly(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         answer = super().propose(proposal)
         for claim in proposal.claims[1:]:
             if claim in self._claims:
@@ -166,7 +169,7 @@ class ResultsOfTheFirstClaimOnly(Register):
         return answer
 
 
-class UnresolvedHasCommitted(Register):
+class UnresolvedHasCommitted(LogState):
     def read_key(self, claim: Claim) -> KeyState:
         held = self._claims.get(claim)
         if held is None:
@@ -174,25 +177,25 @@ class UnresolvedHasCommitted(Register):
         return KeyState(held.holder, True, held.attachment, self._attempts.get(claim))
 
 
-class NamesBlindly(Register):
+class NamesBlindly(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         if claim not in self._claims:
             self._attempts[claim] = attempt
         return self.read_key(claim)
 
 
-class NamesOnce(Register):
+class NamesOnce(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         return super().name_attempt(claim, attempt, None)
 
 
-class NamesUnderHeldKeys(Register):
+class NamesUnderHeldKeys(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         held = self._claims.pop(claim, None)
         try:
@@ -202,9 +205,9 @@ class NamesUnderHeldKeys(Register):
                 self._claims[claim] = held
 
 
-class NamesWithoutTheSpace(Register):
+class NamesWithoutTheSpace(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         return super().name_attempt(Claim("", claim.key), attempt, expected)
 
@@ -212,23 +215,23 @@ class NamesWithoutTheSpace(Register):
         return super().read_key(Claim("", claim.key))
 
 
-class TellsItsOwnName(Register):
+class TellsItsOwnName(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         state = super().name_attempt(claim, attempt, expected)
         return msgspec.structs.replace(state, attempt=attempt)
 
 
-class NamesForAWholeSecond(Register):
+class NamesForAWholeSecond(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         attempt = msgspec.structs.replace(attempt, timeout_ms=1_000)
         return super().name_attempt(claim, attempt, expected)
 
 
-class ClaimsGoBeforeTheirRecords(Register):
+class ClaimsGoBeforeTheirRecords(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
@@ -236,7 +239,7 @@ class ClaimsGoBeforeTheirRecords(Register):
         return gone
 
 
-class NamesStayForEver(Register):
+class NamesStayForEver(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         names = dict(self._attempts)
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
@@ -244,7 +247,7 @@ class NamesStayForEver(Register):
         return gone
 
 
-class NamesGoAtTheHorizon(Register):
+class NamesGoAtTheHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
@@ -255,7 +258,7 @@ class NamesGoAtTheHorizon(Register):
         return gone
 
 
-class NamesGoAboveTheHorizon(Register):
+class NamesGoAboveTheHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
@@ -266,15 +269,15 @@ class NamesGoAboveTheHorizon(Register):
         return gone
 
 
-class KeysGoWithoutLimit(Register):
+class KeysGoWithoutLimit(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = super().forget(limit, claims_before_ms=claims_before_ms)
         super().forget(1_000, claims_before_ms=claims_before_ms)
         return gone
 
 
-class MarksOfStrangers(Register):
-    def finish(self, marks: Sequence[Mark]) -> None:
+class MarksOfStrangers(LogState):
+    def finish(self, marks: Sequence[CompletionMark]) -> None:
         for mark in marks:
             record = self._records.get(mark.transaction)
             if record is not None:
@@ -282,57 +285,61 @@ class MarksOfStrangers(Register):
                 self._records[mark.transaction] = msgspec.structs.replace(record, ended=ended)
 
 
-class AlwaysOurs(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class AlwaysOurs(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         answer = super().propose(proposal)
-        return Stands(answer.record, ours=True) if isinstance(answer, Stands) else answer
+        return Recorded(answer.record, created=True) if isinstance(answer, Recorded) else answer
 
 
-class WordOverwritten(Register):
+class WordOverwritten(LogState):
     def give_word(self, word: Word) -> Word:
-        self._words[word.subject] = word
+        self._operator_decisions[word.subject] = word
         return word
 
 
-class TellsItsOwnWord(Register):
+class TellsItsOwnWord(LogState):
     def give_word(self, word: Word) -> Word:
         super().give_word(word)
         return word
 
 
-class OneWordForAll(Register):
+class OneWordForAll(LogState):
     def give_word(self, word: Word) -> Word:
-        return next(iter(self._words.values()), None) or super().give_word(word)
+        return next(iter(self._operator_decisions.values()), None) or super().give_word(word)
 
 
-class WordsInTheOrderOfTheirWriting(Register):
+class WordsInTheOrderOfTheirWriting(LogState):
     def words(self) -> Sequence[Word]:
-        return tuple(self._words.values())
+        return tuple(self._operator_decisions.values())
 
 
-class WordsAcknowledgeIncidents(Register):
+class WordsAcknowledgeIncidents(LogState):
     def give_word(self, word: Word) -> Word:
         self.acknowledge(word.subject)
         return super().give_word(word)
 
 
-class WordsGoWithTheirIncident(Register):
+class WordsGoWithTheirIncident(LogState):
     def acknowledge(self, gid: str) -> bool:
-        self._words.pop(gid, None)
+        self._operator_decisions.pop(gid, None)
         return super().acknowledge(gid)
 
 
-class WordsAreForgotten(Register):
+class WordsAreForgotten(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        kept = {k: word for k, word in self._words.items() if word.given_ms >= claims_before_ms}
-        self._words = kept
+        kept = {
+            k: word
+            for k, word in self._operator_decisions.items()
+            if word.given_ms >= claims_before_ms
+        }
+        self._operator_decisions = kept
         return super().forget(limit, claims_before_ms=claims_before_ms)
 
 
 class HorizonComparedOutsideTheWrite(MemoryLog):
     """It compares, lets others run, and writes."""
 
-    async def propose(self, proposal: Proposal) -> Answer:
+    async def propose(self, proposal: Proposal) -> ProposalResult:
         before = self.state.horizon
         reading = await self.read(proposal.transaction)
         if reading.record is None and proposal.transaction < before:
@@ -348,11 +355,11 @@ class HorizonComparedOutsideTheWrite(MemoryLog):
 class LocksComparedOutsideTheWrite(MemoryLog):
     """It compares the locks, lets others run, and writes."""
 
-    async def propose(self, proposal: Proposal) -> Answer:
+    async def propose(self, proposal: Proposal) -> ProposalResult:
         for lock in proposal.locks:
             named = self.state.read_key(lock.claim).attempt
             if named is None or named.transaction != lock.ticket:
-                return LockGone(lock.claim)
+                return LockNotHeld(lock.claim)
         await asyncio.sleep(0)
         return self.state.propose(msgspec.structs.replace(proposal, locks=()))
 
@@ -360,7 +367,7 @@ class LocksComparedOutsideTheWrite(MemoryLog):
 class ReadsLate(MemoryLog):
     """It answers from a copy that is brought up to date at the next read."""
 
-    _copy: dict[Claim, Held] | None = None
+    _copy: dict[Claim, HeldClaim] | None = None
 
     async def read_key(self, claim: Claim) -> KeyState:
         copy, self._copy = self._copy or {}, dict(self.state._claims)
@@ -372,7 +379,7 @@ class NameComparedOutsideTheWrite(MemoryLog):
     """It reads the name, lets others run, and writes."""
 
     async def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         before = self.state.read_key(claim)
         await asyncio.sleep(0)
@@ -383,7 +390,7 @@ class NameComparedOutsideTheWrite(MemoryLog):
         return KeyState(attempt=attempt)
 
 
-REGISTERS: dict[type[Register], str] = {
+REGISTERS: dict[type[LogState], str] = {
     LastWriterWins: "the_first_proposal_wins_and_the_second_obeys",
     NoHorizon: "below_the_horizon_nothing_is_recorded",
     HorizonBeforeStandingRecord: "a_standing_record_is_returned_below_the_horizon",

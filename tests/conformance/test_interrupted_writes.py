@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Proposal, Stands
+from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.log.rows import key_of
+from syncpoint.coordinator.log.rows import pack_id
 from syncpoint.coordinator.log.shared import journals
 from syncpoint.coordinator.model import Claim, Decision, Verdict
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
-from syncpoint.coordinator.zookeeper.client import ZooKeeper
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
+from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
 from tests.conformance.journal_suite import opened, start_of, started
 from tests.conformance.journal_suite_commits import keep
 from tests.conformance.log_suite import Place
@@ -75,7 +75,7 @@ async def end_long_saga(place, log, saga: str):
     """Store an ended saga with more keys than one request takes, and a step's claim."""
     run = await started(place, log, saga)
     size = log._store.limits.operations + 5 if log._store.limits.emulates_ranges else 5
-    keys = (journals.entry_key(key_of(run), number, log.layout) for number in range(size))
+    keys = (journals.entry_key(pack_id(run), number, log.layout) for number in range(size))
     await write_in_bulk(log, (Put(key, b"entry") for key in keys))
     await log.append(run, size, b"done", ended_ms=1)
     await log.propose(Proposal(place.draw(), COMMIT, (step_claim(run, "1", "work"),)))
@@ -107,7 +107,7 @@ async def purge_until_cut(log, link: Link, budget: int) -> bool:
     cut = asyncio.create_task(link.cut.wait())
     await asyncio.wait({purge, cut}, return_when=asyncio.FIRST_COMPLETED)
     was_cut = link.cut.is_set()
-    for task in log._changes:  # as if the process had died
+    for task in log._write_tasks:  # as if the process had died
         task.cancel()
     cut.cancel()
     await asyncio.gather(purge, cut, return_exceptions=True)
@@ -119,7 +119,7 @@ async def purge_until_cut(log, link: Link, budget: int) -> bool:
 
 @pytest.mark.parametrize("store", STORES)
 async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatch):
-    monkeypatch.setattr(ZooKeeper, "limits", replace(ZooKeeper.limits, operations=40))
+    monkeypatch.setattr(ZooKeeperStore, "limits", replace(ZooKeeperStore.limits, operations=40))
     url, link = shared_log(store, request), Link()
     place = Place(lambda: open_log(url)[0])
     other = await opened(place)
@@ -142,7 +142,7 @@ async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatc
 
 @pytest.mark.parametrize("is_applied", [False, True], ids=["request lost", "response lost"])
 async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypatch):
-    change = MemoryStore._change
+    change = MemoryStore._compare_and_write
     for number in itertools.count():
         shelf, writes = Shelf(), itertools.count()
         place = Place(lambda shelf=shelf: OptimisticLog(shelf))
@@ -160,7 +160,7 @@ async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypa
             raise LogUnavailable("the connection was cut")
 
         with monkeypatch.context() as patch:
-            patch.setattr(MemoryStore, "_change", lose_one)
+            patch.setattr(MemoryStore, "_compare_and_write", lose_one)
             await log.forget_sagas(10, ended_before_ms=2, keep=keep)
             await log.forget(100, claims_before_ms=2**47)
         for saga, (run, size) in runs.items():
@@ -176,7 +176,7 @@ async def test_named_keys_are_never_split():
     store = MemoryStore(shelf := Shelf())
     puts = tuple(Put(b"log/%d" % number, b"") for number in range(store.limits.operations + 1))
     with pytest.raises(ProtocolError, match="65 keys exceeds the limit of 64"):
-        await store.perform(Conditional(then=puts))
+        await store.perform(KVTransaction(then=puts))
     assert not shelf.pairs
 
 
@@ -188,5 +188,5 @@ async def test_compared_keys_count_against_the_consul_limit(request):
         Proposal(place.draw(), COMMIT, sagas=(start_of(place, f"{n}"),)) for n in range(40)
     ]
     answers = await asyncio.gather(*map(log.propose, proposals))
-    assert all(isinstance(answer, Stands) and answer.ours for answer in answers)
+    assert all(isinstance(answer, Recorded) and answer.created for answer in answers)
     await place.close()

@@ -8,9 +8,9 @@ import pytest
 
 import tests.conformance.journal_suite_commits  # noqa: F401  adds its checks
 from syncpoint.coordinator.log.journal import SagaUndecided
-from syncpoint.coordinator.log.memory import MemoryLog, new_register
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.log.saga_register import SagaRegister
+from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.saga_register import JournalState
 from tests.conformance.journal_suite import JOURNAL_CHECKS
 from tests.conformance.log_suite import Place
 from tests.conformance.planted_journal_bugs import LOGS, REGISTERS, SAGA_REGISTERS
@@ -31,21 +31,21 @@ async def test_promise(place: Place, name: str) -> None:
 
 
 @pytest.mark.parametrize("bug", list(SAGA_REGISTERS))
-async def test_the_suite_finds_journals_that_are(bug: type[SagaRegister]) -> None:
-    register = new_register()
+async def test_the_suite_finds_journals_that_are(bug: type[JournalState]) -> None:
+    register = new_log_state()
     register.sagas = bug()
     await _must_find(Place(lambda: MemoryLog(register)), SAGA_REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(REGISTERS))
-async def test_the_suite_finds_a_register_that_is(bug: type[Register]) -> None:
-    register = bug(new_register().identity)
+async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
+    register = bug(new_log_state().identity)
     await _must_find(Place(lambda: MemoryLog(register)), REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(LOGS))
 async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
-    register = new_register()
+    register = new_log_state()
     await _must_find(Place(lambda: bug(register)), LOGS[bug])
 
 

@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import SagaUndecided, step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import ABORT, Verdict, id_time_ms
 from tests.conformance.journal_suite import WholeLog, opened, start_of
 from tests.conformance.journal_suite_commits import keep
@@ -110,7 +110,7 @@ async def test_they_answer_as_the_register_does(
     place = IMPLEMENTATIONS[kind](request)
     log = await opened(place)
     assert place.identity is not None
-    reference = cast(WholeLog, MemoryLog(Register(place.identity)))
+    reference = cast(WholeLog, MemoryLog(LogState(place.identity)))
     await reference.open()
     asker = Asker(place, Random(seed))
     answers: set[object] = set()

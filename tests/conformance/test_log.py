@@ -10,20 +10,20 @@ import pytest
 import tests.conformance.log_suite_housekeeping
 import tests.conformance.log_suite_keys
 import tests.conformance.log_suite_locks  # noqa: F401
-from syncpoint.coordinator.consul.place import ConsulPlace
+from syncpoint.coordinator.consul.place import ConsulURL
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.consul import ConsulLog
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.memory import MemoryLog, new_register
+from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
-from syncpoint.coordinator.paxos.place import PaxosPlace
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+from syncpoint.coordinator.paxos.place import PaxosURL
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import CHECKS, Place
 from tests.conformance.planted_log_bugs import LOGS, REGISTERS
@@ -36,7 +36,7 @@ from tests.support.zookeeper import EmbeddedZooKeeper
 
 
 def memory_place(request: pytest.FixtureRequest) -> Place:
-    register = new_register()
+    register = new_log_state()
     return Place(lambda: MemoryLog(register))
 
 
@@ -47,30 +47,30 @@ def sqlite_place(request: pytest.FixtureRequest) -> Place:
 
 def etcd_place(request: pytest.FixtureRequest) -> Place:
     servers: EmbeddedEtcd = request.getfixturevalue("etcd")
-    where = EtcdPlace.parse(servers.url(new_prefix()))
+    where = EtcdURL.parse(servers.url(new_prefix()))
     return Place(lambda: EtcdLog(where))
 
 
 def postgresql_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedServer = request.getfixturevalue("postgres_server")
-    where = PostgreSQLPlace.parse(new_log(server))
+    where = PostgresURL.parse(new_log(server))
     return Place(lambda: PostgreSQLLog(where))
 
 
 def consul_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedConsul = request.getfixturevalue("consul")
-    where = ConsulPlace.parse(server.url(new_prefix()))
+    where = ConsulURL.parse(server.url(new_prefix()))
     return Place(lambda: ConsulLog(where))
 
 
 def zookeeper_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedZooKeeper = request.getfixturevalue("zookeeper")
-    where = ZooKeeperPlace.parse(server.url(new_prefix()))
+    where = ZooKeeperURL.parse(server.url(new_prefix()))
     return Place(lambda: ZooKeeperLog(where))
 
 
 def paxos_place(request: pytest.FixtureRequest) -> Place:
-    where = PaxosPlace.parse(new_paxos_log(request.getfixturevalue("paxos")))
+    where = PaxosURL.parse(new_paxos_log(request.getfixturevalue("paxos")))
     return Place(lambda: PaxosLog(where))
 
 
@@ -104,14 +104,14 @@ async def test_promise(place: Place, name: str) -> None:
 
 
 @pytest.mark.parametrize("bug", list(REGISTERS))
-async def test_the_suite_finds_a_register_that_is(bug: type[Register]) -> None:
-    register = bug(new_register().identity)
+async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
+    register = bug(new_log_state().identity)
     await _must_find(Place(lambda: MemoryLog(register)), REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(LOGS))
 async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
-    register = new_register()
+    register = new_log_state()
     await _must_find(Place(lambda: bug(register)), LOGS[bug])
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.log.base import Attempt, Log, Mark, Proposal
+from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Log, Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, Verdict, id_time_ms
 from tests.conformance.log_suite import MEMBER, Place
 from tests.conformance.test_log import IMPLEMENTATIONS
@@ -58,11 +58,11 @@ class Asker:
             transaction, decision, claims, attachment, locks=locks if draw.random() < 0.3 else ()
         )
         answer = draw.choice((Verdict.COMMIT, Verdict.ABORT))
-        attempt = Attempt(transaction, draw.randrange(3), MEMBER)
+        attempt = KeyAttempt(transaction, draw.randrange(3), MEMBER)
         expected = draw.choice((None, other))
         named = [*self.decisions[transaction][1].named, *self.decisions[transaction][2].named]
         marks = [
-            Mark(transaction, each.id)
+            CompletionMark(transaction, each.id)
             for each in (*named, self.strangers[transaction])
             if draw.random() < 0.5
         ]
@@ -106,7 +106,7 @@ async def test_it_answers_as_the_register_does(
     place = IMPLEMENTATIONS[kind](request)
     log = await place.open()
     assert place.identity is not None
-    reference: Log = MemoryLog(Register(place.identity))
+    reference: Log = MemoryLog(LogState(place.identity))
     await reference.open()
     asker = Asker(place, Random(seed))
     answers: set[object] = set()

@@ -15,19 +15,26 @@ import pytest
 
 from syncpoint.coordinator.errors import LogFull, LogUnavailable, ProtocolError
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.members.base import Beat, DrainOrder, InFlight, Members
-from syncpoint.coordinator.members.files import FileMembers
-from syncpoint.coordinator.members.local import LocalMembers
+from syncpoint.coordinator.members.base import (
+    DrainOrder,
+    Heartbeat,
+    InFlightTransaction,
+    Membership,
+)
+from syncpoint.coordinator.members.files import FileMembership
+from syncpoint.coordinator.members.local import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
 from tests.support.clusters import STORES, shared_log
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
 TRANSACTION = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
-FIRST = Beat(clock_ms=1_000, count=1)
-SECOND = Beat(1_500, 2, (InFlight(TRANSACTION, 28.5, "preparing", ("orders", "stock")),))
+FIRST = Heartbeat(clock_ms=1_000, count=1)
+SECOND = Heartbeat(
+    1_500, 2, (InFlightTransaction(TRANSACTION, 28.5, "preparing", ("orders", "stock")),)
+)
 
 
-def beaten(beat: Beat) -> tuple[int, int, tuple[InFlight, ...]]:
+def beaten(beat: Heartbeat) -> tuple[int, int, tuple[InFlightTransaction, ...]]:
     return beat.clock_ms, beat.count, tuple(beat.in_flight)
 
 
@@ -49,18 +56,18 @@ def directory(tmp_path: Path) -> Path:
 @pytest.fixture(params=["local", "files", *STORES])
 async def make(
     request: pytest.FixtureRequest, directory: Path
-) -> AsyncIterator[Callable[[], Members]]:
+) -> AsyncIterator[Callable[[], Membership]]:
     """Makes members of one cluster, who leave at the end."""
-    table: dict[MemberId, Beat] = {}
-    made: list[Members] = []
+    table: dict[MemberId, Heartbeat] = {}
+    made: list[Membership] = []
     if request.param in STORES:
         url = shared_log(request.param, request)
-    kinds: dict[str, Callable[[], Members]] = {
-        "local": lambda: LocalMembers(table),
-        "files": lambda: FileMembers(directory),
+    kinds: dict[str, Callable[[], Membership]] = {
+        "local": lambda: MemoryMembership(table),
+        "files": lambda: FileMembership(directory),
     }
 
-    def make_one() -> Members:
+    def make_one() -> Membership:
         made.append(kinds.get(request.param, lambda: open_log(url)[1])())
         return made[-1]
 
@@ -69,23 +76,23 @@ async def make(
         await each.leave()
 
 
-async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Members]) -> None:
+async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     assert await one.alive() == {}
     await one.join(ONE, FIRST)
     await other.join(OTHER, FIRST)
-    await one.beat(SECOND)
+    await one.send_heartbeat(SECOND)
     for members in (one, other):
         alive = await members.alive()
         assert {name: beaten(beat) for name, beat in alive.items()} == {
             ONE: beaten(SECOND),
             OTHER: beaten(FIRST),
         }
-    await one.beat(FIRST)
+    await one.send_heartbeat(FIRST)
     assert beaten((await other.alive())[ONE]) == beaten(FIRST), "a shorter beat leaves no rest"
 
 
-async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Members]) -> None:
+async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     await one.leave()
     await one.join(ONE, FIRST)
@@ -97,38 +104,38 @@ async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Member
     assert set(await other.alive()) == {OTHER, "00000000000000a3"}
 
 
-async def test_only_who_has_joined_beats_and_joins_once(make: Callable[[], Members]) -> None:
+async def test_only_who_has_joined_beats_and_joins_once(make: Callable[[], Membership]) -> None:
     one = make()
     with pytest.raises(ProtocolError):
-        await one.beat(FIRST)
+        await one.send_heartbeat(FIRST)
     await one.join(ONE, FIRST)
     with pytest.raises(ProtocolError):
         await one.join(OTHER, FIRST)
     assert set(await one.alive()) == {ONE}
 
 
-async def test_news_are_told_without_asking_everybody(make: Callable[[], Members]) -> None:
+async def test_news_are_told_without_asking_everybody(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     order = DrainOrder(1, True, "ann", "a new release")
     await one.join(ONE, FIRST)
 
     async def until_news(alive: set[MemberId]) -> None:
-        while not one.has_news():
+        while not one.has_changes():
             await asyncio.sleep(0.01)
         while set(await one.alive()) != alive:
             await asyncio.sleep(0.01)
-        while not isinstance(one, LocalMembers) and one.has_news():
+        while not isinstance(one, MemoryMembership) and one.has_changes():
             await one.alive()
 
     async with asyncio.timeout(20):
         await until_news({ONE})
         await other.join(OTHER, FIRST)
         await until_news({ONE, OTHER})
-        await other.beat(Beat(2, 2, orders={ONE: order}))
-        while not one.has_news():
+        await other.send_heartbeat(Heartbeat(2, 2, orders={ONE: order}))
+        while not one.has_changes():
             await asyncio.sleep(0.01)
         assert (await one.alive())[OTHER].orders == {ONE: order}
-        await other.beat(SECOND)
+        await other.send_heartbeat(SECOND)
         await until_news({ONE, OTHER})
         await other.leave()
         await until_news({ONE})
@@ -136,11 +143,11 @@ async def test_news_are_told_without_asking_everybody(make: Callable[[], Members
 
 JOIN_AND_WAIT = """
 import asyncio, sys
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.files import FileMembers
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.files import FileMembership
 async def main():
-    members = FileMembers(sys.argv[1])
-    await members.join(sys.argv[2], Beat(1, 1))
+    members = FileMembership(sys.argv[1])
+    await members.join(sys.argv[2], Heartbeat(1, 1))
     print("joined", flush=True)
     sys.stdin.read()
 asyncio.run(main())
@@ -149,13 +156,13 @@ asyncio.run(main())
 FORK = """
 import asyncio, os, sys
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.files import FileMembers
-members = FileMembers(sys.argv[1])
-asyncio.run(members.join(sys.argv[2], Beat(1, 1)))
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.files import FileMembership
+members = FileMembership(sys.argv[1])
+asyncio.run(members.join(sys.argv[2], Heartbeat(1, 1)))
 if os.fork() == 0:
     try:
-        asyncio.run(members.beat(Beat(2, 2)))
+        asyncio.run(members.beat(Heartbeat(2, 2)))
     except ConfigurationError as error:
         print(error, flush=True)
     asyncio.run(members.leave())
@@ -182,7 +189,7 @@ def line_of(process: subprocess.Popen[str]) -> str:
 
 
 async def test_a_killed_process_is_absent_at_once_and_its_file_goes(directory: Path) -> None:
-    watcher = FileMembers(directory)
+    watcher = FileMembership(directory)
     with start(JOIN_AND_WAIT, directory, ONE) as process:
         assert line_of(process) == "joined\n"
         assert set(await watcher.alive()) == {ONE}
@@ -197,34 +204,34 @@ async def test_each_member_of_a_machine_watches_one_other(
 ) -> None:
     """So many idle processes cost as little as few, and each death is seen at once."""
     names = [MemberId(f"{number:016x}") for number in range(0, 40, 2)]
-    members = [FileMembers(directory) for _ in names]
+    members = [FileMembership(directory) for _ in names]
     for each, name in zip(members, names, strict=True):
         await each.join(name, FIRST)
     killed = MemberId(f"{7:016x}")
     with start(JOIN_AND_WAIT, directory, killed) as process:
         assert line_of(process) == "joined\n"
         for each in members:
-            while each.has_news():
+            while each.has_changes():
                 assert len(await each.alive()) == 21
                 await asyncio.sleep(0.01)
         probed: list[str] = []
-        probe = FileMembers._probe
+        probe = FileMembership._probe
 
-        def note(self: FileMembers, path: Path) -> Beat | None:
+        def note(self: FileMembership, path: Path) -> Heartbeat | None:
             probed.append(path.name)
             return probe(self, path)
 
-        monkeypatch.setattr(FileMembers, "_probe", note)
-        assert [each.has_news() for each in members].count(True) == 0
+        monkeypatch.setattr(FileMembership, "_probe", note)
+        assert [each.has_changes() for each in members].count(True) == 0
         assert len(probed) == len(members) and len(set(probed)) == len(members)
         process.kill()
         process.wait()
-        assert [each.has_news() for each in members].count(True) >= 1
-        assert all(each.has_news() for each in members), "who found it dead removed its file"
+        assert [each.has_changes() for each in members].count(True) >= 1
+        assert all(each.has_changes() for each in members), "who found it dead removed its file"
 
 
 async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(directory: Path) -> None:
-    watcher = FileMembers(directory)
+    watcher = FileMembership(directory)
     with start(FORK, directory, ONE) as process:
         assert "after the fork" in line_of(process)
         assert set(await watcher.alive()) == {ONE}, "the child's copy did not leave for its parent"
@@ -237,20 +244,20 @@ async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(director
 
 
 async def test_those_who_look_do_not_take_each_other_for_the_dead_member(directory: Path) -> None:
-    member = FileMembers(directory)
+    member = FileMembership(directory)
     await member.join(ONE, FIRST)
     (directory / OTHER).write_bytes(b"the rest of a dead one")
-    watchers = [FileMembers(directory) for _ in range(8)]
+    watchers = [FileMembership(directory) for _ in range(8)]
     for _ in range(20):
-        views = await asyncio.gather(*(asyncio.to_thread(each._look_around) for each in watchers))
+        views = await asyncio.gather(*(asyncio.to_thread(each._scan) for each in watchers))
         assert [set(view) for view in views] == [{ONE}] * 8
     assert names_in(directory) == {ONE}
 
 
 async def test_many_members_join_while_others_look(directory: Path) -> None:
     names = [MemberId(f"{number:016x}") for number in range(40)]
-    members = [FileMembers(directory) for _ in names]
-    watcher = FileMembers(directory)
+    members = [FileMembership(directory) for _ in names]
+    watcher = FileMembership(directory)
 
     async def look() -> None:
         while set(await watcher.alive()) != set(names):
@@ -265,7 +272,7 @@ async def test_many_members_join_while_others_look(directory: Path) -> None:
 
 
 async def test_what_a_dead_process_left_while_joining_goes(directory: Path) -> None:
-    member = FileMembers(directory)
+    member = FileMembership(directory)
     await member.join(ONE, FIRST)
     (directory / ".joining-0000").touch()
     (directory / "notes.txt").touch()
@@ -274,56 +281,58 @@ async def test_what_a_dead_process_left_while_joining_goes(directory: Path) -> N
 
 
 async def test_a_beat_in_the_middle_of_its_write_is_never_shown(directory: Path) -> None:
-    member, watcher = FileMembers(directory), FileMembers(directory)
+    member, watcher = FileMembership(directory), FileMembership(directory)
     await member.join(ONE, SECOND)
     assert beaten((await watcher.alive())[ONE]) == beaten(SECOND)
     content = (directory / ONE).read_bytes()
     for cut in range(len(content)):
         (directory / ONE).write_bytes(content[:cut] + b"\0" * (len(content) - cut))
         assert beaten((await watcher.alive())[ONE]) == beaten(SECOND), "the last one seen is kept"
-        stranger = await FileMembers(directory).alive()
+        stranger = await FileMembership(directory).alive()
         assert set(stranger) == {ONE}, "its lock shows that it lives"
-    await member.beat(FIRST)
+    await member.send_heartbeat(FIRST)
     assert beaten((await watcher.alive())[ONE]) == beaten(FIRST)
 
 
 async def test_a_beat_may_be_long(directory: Path) -> None:
-    member = FileMembers(directory)
-    many = Beat(1, 1, tuple(InFlight(TRANSACTION, 1.0, "preparing") for _ in range(4_000)))
+    member = FileMembership(directory)
+    many = Heartbeat(
+        1, 1, tuple(InFlightTransaction(TRANSACTION, 1.0, "preparing") for _ in range(4_000))
+    )
     await member.join(ONE, many)
-    assert beaten((await FileMembers(directory).alive())[ONE]) == beaten(many)
+    assert beaten((await FileMembership(directory).alive())[ONE]) == beaten(many)
 
 
 async def test_a_full_disk_is_named(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def write(descriptor: int, data: bytes, place: int) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    member = FileMembers(directory)
+    member = FileMembership(directory)
     await member.join(ONE, FIRST)
     monkeypatch.setattr(os, "pwrite", write)
     with pytest.raises(LogFull, match=f"the disk of the members in {directory} is full"):
-        await member.beat(SECOND)
+        await member.send_heartbeat(SECOND)
     monkeypatch.undo()
-    await member.beat(SECOND)
-    assert beaten((await FileMembers(directory).alive())[ONE]) == beaten(SECOND)
+    await member.send_heartbeat(SECOND)
+    assert beaten((await FileMembership(directory).alive())[ONE]) == beaten(SECOND)
     await member.leave()
 
 
 async def test_a_member_whose_file_was_removed_comes_back_with_its_next_beat(
     directory: Path,
 ) -> None:
-    member, watcher = FileMembers(directory), FileMembers(directory)
+    member, watcher = FileMembership(directory), FileMembership(directory)
     await member.join(ONE, FIRST)
     clean(directory)
     assert await watcher.alive() == {}
-    await member.beat(SECOND)
+    await member.send_heartbeat(SECOND)
     assert beaten((await watcher.alive())[ONE]) == beaten(SECOND)
     await member.leave()
     assert names_in(directory) == set()
 
 
 async def test_the_files_are_their_owners_alone(directory: Path) -> None:
-    member = FileMembers(directory)
+    member = FileMembership(directory)
     await member.join(ONE, FIRST)
     assert os.stat(directory).st_mode & 0o777 == 0o700
     assert os.stat(directory / ONE).st_mode & 0o777 == 0o600
@@ -336,8 +345,8 @@ async def test_the_files_are_their_owners_alone(directory: Path) -> None:
 async def test_a_place_that_cannot_be_used_is_unavailable(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(LogUnavailable, match="cannot be reached"):
-        await FileMembers(tmp_path / "file").join(ONE, FIRST)
+        await FileMembership(tmp_path / "file").join(ONE, FIRST)
     with pytest.raises(LogUnavailable):
-        await FileMembers(tmp_path / "absent" / "members").join(ONE, FIRST)
+        await FileMembership(tmp_path / "absent" / "members").join(ONE, FIRST)
     with pytest.raises(ProtocolError, match="sixteen"):
-        await FileMembers(tmp_path / "members").join(MemberId("../escape"), FIRST)
+        await FileMembership(tmp_path / "members").join(MemberId("../escape"), FIRST)

@@ -14,15 +14,15 @@ import pytest
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.log.rows import insertion, key_of
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.rows import encode_proposal, pack_id
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.batched_writes import (
     STATEMENTS,
-    LastAnswer,
-    Rows,
-    Together,
-    together,
+    BulkPlan,
+    BulkWriter,
+    RecordAnswerOperation,
+    plan_bulk_write,
 )
 from syncpoint.coordinator.model import ABORT, SagaStart, TransactionId, Verdict
 from tests.conformance.journal_suite import WholeLog, opened, start_of
@@ -117,7 +117,7 @@ async def compare(place: Place, draw: Random) -> None:
     """Ask the log many things at once, and the register one after the other."""
     log = await opened(place)
     assert place.identity is not None
-    reference = cast(WholeLog, MemoryLog(Register(place.identity)))
+    reference = cast(WholeLog, MemoryLog(LogState(place.identity)))
     await reference.open()
     traffic = Traffic(place, draw)
     for number in range(ROUNDS):
@@ -136,15 +136,15 @@ async def test_it_answers_as_if_in_turn(
     seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     together_or_not = {True: 0, False: 0}
-    write = Together.write
+    write = BulkWriter.write
 
-    def counted(self: Together, rows: Rows) -> bool:
+    def counted(self: BulkWriter, rows: BulkPlan) -> bool:
         done = write(self, rows)
-        if len(rows.answers) > 1:
+        if len(rows.results) > 1:
             together_or_not[done] += 1
         return done
 
-    monkeypatch.setattr(Together, "write", counted)
+    monkeypatch.setattr(BulkWriter, "write", counted)
     place = IMPLEMENTATIONS["sqlite"](request)
     await compare(place, Random(seed))
     await place.close()
@@ -152,9 +152,9 @@ async def test_it_answers_as_if_in_turn(
 
 
 def written(connection: apsw.Connection, works: Sequence[object]) -> bool:
-    rows = together(works)
+    rows = plan_bulk_write(works)
     assert rows is not None
-    return Together(connection).write(rows)
+    return BulkWriter(connection).write(rows)
 
 
 async def test_a_late_decision_leaves_none_of_the_others_behind(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ async def test_a_late_decision_leaves_none_of_the_others_behind(tmp_path: Path) 
     await log.raise_horizon(ids[1])
     connection = apsw.Connection(str(tmp_path / "log.db"))
     assert place.identity is not None
-    decisions = [insertion(Proposal(each, ABORT), place.identity.id) for each in ids]
+    decisions = [encode_proposal(Proposal(each, ABORT), place.identity.id) for each in ids]
     assert not written(connection, decisions)
     assert connection.execute("SELECT count(*) FROM record").get == 0
     assert written(connection, decisions[1:])
@@ -180,7 +180,7 @@ async def test_an_answer_that_stands_is_not_written_again(tmp_path: Path) -> Non
     for each in (aborted, awaited):
         await log.propose(Proposal(each, place.delegated(each, "orders")))
     await log.record_answer(aborted, Verdict.ABORT)
-    commits = [LastAnswer(key_of(each), Verdict.COMMIT) for each in (aborted, awaited)]
+    commits = [RecordAnswerOperation(pack_id(each), Verdict.COMMIT) for each in (aborted, awaited)]
     connection = apsw.Connection(str(tmp_path / "log.db"))
     assert not written(connection, commits)
     connection.close()

@@ -69,13 +69,13 @@ def main() -> int:
             return run(with_kafka, cases, arguments.rounds)
 
 
-def run(place: Place, cases: list[Case], rounds: int, at_once: int = AT_ONCE) -> int:
+def run(serve_config: Place, cases: list[Case], rounds: int, at_once: int = AT_ONCE) -> int:
     """Run them, print what is wrong as it is found, and the table; 1 if anything was wrong."""
     began = time.monotonic()
     wrong: Counter[tuple[Way, Fault]] = Counter()
     failures = 0
     for number in range(rounds):
-        for batch in _batches(place, cases, at_once):
+        for batch in _batches(serve_config, cases, at_once):
             result = asyncio.run(batch.run())
             failures += len(result.wrong)
             alike = [each.case for each in batch.all]

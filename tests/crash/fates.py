@@ -16,15 +16,15 @@ from urllib.parse import urlsplit
 import psycopg
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.base import Answer, Log, Proposal
+from syncpoint.coordinator.log.base import Log, Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import writer
-from syncpoint.coordinator.log.sqlite.batched_writes import Rows, Together
-from syncpoint.coordinator.log.sqlite.store import Store
-from syncpoint.coordinator.model import Branch, Ending, TransactionId
+from syncpoint.coordinator.log.sqlite.batched_writes import BulkPlan, BulkWriter
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from syncpoint.coordinator.model import Branch, BranchOutcome, TransactionId
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.kafka import private
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.replies import Reply
+from syncpoint.participants.postgres.replies import PostgresReply
 from syncpoint.postgres import PostgreSQL
 
 ON_THE_WIRE = {
@@ -143,7 +143,7 @@ def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
 
     propose = log.propose
 
-    async def every_other(proposal: Proposal) -> Answer:
+    async def every_other(proposal: Proposal) -> ProposalResult:
         # One that the log did not answer is proposed again.
         number = numbers.setdefault(proposal.transaction, len(numbers))
         if len(numbers) == everybody:
@@ -153,7 +153,7 @@ def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
             await hold(proposal.transaction)
         return await propose(proposal)
 
-    async def never(self: PostgreSQL, branch: Branch) -> Ending:
+    async def never(self: PostgreSQL, branch: Branch) -> BranchOutcome:
         return await hold(branch.xid.transaction)
 
     vars(log)["propose"] = every_other
@@ -169,17 +169,17 @@ def _around_statements(fate: Fate, urls: dict[str, str]) -> None:
     def watched(
         self: ServerConnection,
         statement: bytes,
-        answered: Callable[[Reply], None],
+        answered: Callable[[PostgresReply], None],
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        where = f"{names[self.greeting.database]} {_verb(statement)}"
+        where = f"{names[self.server_info.database]} {_verb(statement)}"
         if fate.is_due(f"{where}:sent"):
             self.pgconn.send_query(statement)
             self.pgconn.flush()
             fate.meet()
 
-        def then(reply: Reply) -> None:
+        def then(reply: PostgresReply) -> None:
             fate.reach(f"{where}:answered")
             answered(reply)
 
@@ -198,17 +198,21 @@ def _verb(statement: bytes) -> str:
 def _inside_the_log(fate: Fate, effect: str, when: str) -> None:
     """Between a write and its COMMIT, or between that and the answer."""
     name = {"decide": "propose", "forget": "finish"}[effect]
-    write, write_together, deliver = getattr(Store, name), Together.write, writer.deliver
+    write, write_together, deliver = (
+        getattr(SQLiteStore, name),
+        BulkWriter.write,
+        writer.deliver_outcomes,
+    )
     wrote = False
 
-    def written(self: Store, work: Any) -> Any:
+    def written(self: SQLiteStore, work: Any) -> Any:
         nonlocal wrote
         outcome = write(self, work)
         wrote = True
         fate.reach(f"{effect}:written")
         return outcome
 
-    def written_together(self: Together, rows: Rows) -> bool:
+    def written_together(self: BulkWriter, rows: BulkPlan) -> bool:
         """One statement is its own transaction: it is split here, to stop before its COMMIT."""
         nonlocal wrote
         self._connection.execute("BEGIN IMMEDIATE")
@@ -224,9 +228,9 @@ def _inside_the_log(fate: Fate, effect: str, when: str) -> None:
             fate.reach(f"{effect}:durable")
         deliver(*outcomes)
 
-    setattr(Store, name, written)
+    setattr(SQLiteStore, name, written)
     if effect == "decide":
-        Together.write = written_together  # type: ignore[method-assign]
+        BulkWriter.write = written_together  # type: ignore[method-assign]
     if when == "durable":
         vars(writer)["deliver"] = durable
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.location import KafkaMode
 from tests.crash.matrix import ABORTED, COMMITTED, PARTICIPANTS, UNKNOWN, Case, Fault, Way
 
 EVENTS = "events"
@@ -21,13 +21,13 @@ NOTED = "note:after"
 SENT = "send:after"
 END = "events EndTxn"
 AT_ONCE = 40
-MODES = (Mode.PREPARED, Mode.LAST_RESOURCE)
+MODES = (KafkaMode.PREPARED, KafkaMode.LAST_RESOURCE)
 
 
 class KafkaCase(Case, frozen=True, kw_only=True):
     """`mode` is that of the topic."""
 
-    mode: Mode
+    mode: KafkaMode
 
     @property
     def name(self) -> str:
@@ -39,7 +39,7 @@ class KafkaCase(Case, frozen=True, kw_only=True):
 
     @property
     def decider(self) -> str:
-        return EVENTS if self.mode is Mode.LAST_RESOURCE else ""
+        return EVENTS if self.mode is KafkaMode.LAST_RESOURCE else ""
 
     @property
     def is_always_run(self) -> bool:
@@ -47,7 +47,7 @@ class KafkaCase(Case, frozen=True, kw_only=True):
         no is the same in both modes, since it comes before the decision.
         """
         if self.fault is not Fault.BROKER_KILLED:
-            return self.way is not Way.VOTE_NO or self.mode is Mode.PREPARED
+            return self.way is not Way.VOTE_NO or self.mode is KafkaMode.PREPARED
         last = self.occurrence == 3 and self.point != "prepare:before"
         return self.way is Way.COMMIT and (last or self.point.startswith(("decide", "ask")))
 
@@ -78,14 +78,14 @@ def _each(effect: str, times: int) -> list[tuple[str, int]]:
     return [(f"{effect}:{when}", n + 1) for when in ("before", "after") for n in range(times)]
 
 
-def boundaries(mode: Mode, way: Way) -> list[tuple[str, int]]:
+def boundaries(mode: KafkaMode, way: Way) -> list[tuple[str, int]]:
     """Every effect boundary of a way, with how often it is reached."""
     prepares, rollbacks = _each("prepare", 3), _each("rollback", 3)
     if way is Way.ABORT:
         return rollbacks
     if way is Way.VOTE_NO:
         return prepares + rollbacks
-    if mode is Mode.PREPARED:
+    if mode is KafkaMode.PREPARED:
         return prepares + _each("decide", 1) + _each("commit", 3) + _each("forget", 1)
     asked = _each("decide", 1) + _each("ask", 1) + _each("record-answer", 1)
     return prepares + asked + _each("commit", 2) + _each("forget", 1)

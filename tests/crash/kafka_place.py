@@ -18,8 +18,8 @@ from syncpoint.coordinator.model import Branch, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.ids import Use
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.ids import IdAssignment
+from syncpoint.participants.kafka.location import KafkaMode
 from tests.crash.accounting import Books
 from tests.crash.kafka_matrix import EVENTS
 from tests.crash.place import POLL_SECONDS, WAIT_SECONDS_MAX, Place
@@ -37,11 +37,13 @@ class KafkaPlace(Place):
         self.brokers = brokers
         self.servers_of_kafka = brokers.bootstrap_servers
         self.topic = ""
-        self.mode = Mode.PREPARED
+        self.mode = KafkaMode.PREPARED
         self._accounts: dict[int, str] = {}
         self._of_others: set[str] = set()
 
-    def open_topic(self, topic: str, mode: Mode, partitions: dict[str, tuple[int, int]]) -> None:
+    def open_topic(
+        self, topic: str, mode: KafkaMode, partitions: dict[str, tuple[int, int]]
+    ) -> None:
         """Make a topic; what a failure has left open is somebody else's from here on."""
         self.brokers.resume()
         self.brokers.start()
@@ -145,7 +147,9 @@ async def used_by(url: str) -> dict[str, str]:
         notes = await log.remembered()
     finally:
         await log.close()
-    uses = [msgspec.json.decode(note, type=Use) for name, note in notes.items() if "/" in name]
+    uses = [
+        msgspec.json.decode(note, type=IdAssignment) for name, note in notes.items() if "/" in name
+    ]
     return {each.transactional_id: each.xid for each in uses}
 
 

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.model import FINISHED, Branch, Ending, Verdict, Vote, VoteKind, Xid
+from syncpoint.coordinator.model import (
+    FINISHED,
+    Branch,
+    BranchOutcome,
+    Verdict,
+    Vote,
+    VoteKind,
+    Xid,
+)
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import finishing, messages
-from syncpoint.participants.kafka.finishing import BranchToken, Finisher
-from syncpoint.participants.kafka.location import Mode
-from syncpoint.participants.kafka.replies import Meaning, read_end
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.location import KafkaMode
+from syncpoint.participants.kafka.replies import EndTxnResult, classify_end_txn
 from tests.crash.kafka_matrix import SENT, KafkaCase
 from tests.crash.matrix import Fault, Way
 from tests.crash.planted import Bug
 
 
-def _killed_at(point: str, mode: Mode = Mode.PREPARED, occurrence: int = 1) -> KafkaCase:
+def _killed_at(point: str, mode: KafkaMode = KafkaMode.PREPARED, occurrence: int = 1) -> KafkaCase:
     return KafkaCase(Way.COMMIT, point, occurrence, Fault.KILLED, mode=mode)
 
 
@@ -31,38 +39,38 @@ def _publish_with_the_vote() -> None:
 
 
 def _begin_a_producer_to_commit() -> None:
-    commit = Finisher.commit
+    commit = KafkaBranchCompleter.commit
 
-    async def begun(self: Finisher, branch: Branch, *, recent: bool) -> Ending:
-        name = finishing.id_of(branch, BranchToken.decode(branch.token))
+    async def begun(self: KafkaBranchCompleter, branch: Branch, *, recent: bool) -> BranchOutcome:
+        name = finishing.get_transactional_id(branch, KafkaBranchToken.decode(branch.token))
         await self._cluster.init_producer_id(name, 60_000)
         return await commit(self, branch, recent=recent)
 
-    Finisher.commit = begun  # type: ignore[method-assign]
-    Finisher.commit_at_once = lambda self, branch: None  # type: ignore[method-assign]
+    KafkaBranchCompleter.commit = begun  # type: ignore[method-assign]
+    KafkaBranchCompleter.commit_nowait = lambda self, branch: None  # type: ignore[method-assign]
 
 
 def _begin_a_producer_and_take_47_for_success() -> None:
     _begin_a_producer_to_commit()
 
-    def hopeful(code: int) -> Meaning:
-        return Meaning.DONE if code in (47, 90) else read_end(code)
+    def hopeful(code: int) -> EndTxnResult:
+        return EndTxnResult.DONE if code in (47, 90) else classify_end_txn(code)
 
     vars(finishing)["read_end"] = hopeful
 
 
 def _leave_what_is_open() -> None:
-    async def idle(self: Finisher, branch: Branch) -> Ending:
+    async def idle(self: KafkaBranchCompleter, branch: Branch) -> BranchOutcome:
         return FINISHED
 
-    Finisher.roll_back = idle  # type: ignore[method-assign]
+    KafkaBranchCompleter.rollback = idle  # type: ignore[method-assign]
 
 
 def _list_nothing() -> None:
-    async def blind(self: Finisher, log: object) -> list[Branch]:
+    async def blind(self: KafkaBranchCompleter, log: object) -> list[Branch]:
         return []
 
-    Finisher.recover = blind  # type: ignore[method-assign]
+    KafkaBranchCompleter.recover = blind  # type: ignore[method-assign]
 
 
 def _answer_unasked() -> None:
@@ -74,15 +82,15 @@ def _answer_unasked() -> None:
 
 
 def _list_every_log() -> None:
-    async def greedy(self: Finisher, log: object) -> list[Branch]:
-        answers = await self._cluster.ask_every_broker(
+    async def greedy(self: KafkaBranchCompleter, log: object) -> list[Branch]:
+        answers = await self._cluster.request_all_brokers(
             lambda: messages.list_transactions([finishing.OPEN_STATE])
         )
         names = [name for answer in answers for name, *_ in answer.transaction_states]
         xids = [Xid.parse(name) for name in names]
         return [Branch(xid, self._name) for xid in xids if xid is not None]
 
-    Finisher.recover = greedy  # type: ignore[method-assign]
+    KafkaBranchCompleter.recover = greedy  # type: ignore[method-assign]
 
 
 PLANTED = {
@@ -102,7 +110,7 @@ PLANTED = {
     # The horizon keeps what is old of another log from being ended; recovery says that it failed.
     "recovery lists those of every log": Bug(_list_every_log, _killed_at(SENT), "I6"),
     "the last resource answers unasked": Bug(
-        _answer_unasked, _killed_at("ask:after", Mode.LAST_RESOURCE), "I1"
+        _answer_unasked, _killed_at("ask:after", KafkaMode.LAST_RESOURCE), "I1"
     ),
 }
 """Bugs by what they do."""

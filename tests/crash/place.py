@@ -13,7 +13,7 @@ import msgspec
 import psycopg
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.commands.servers import running
+from syncpoint.coordinator.commands.servers import run_servers
 from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.crash.accounting import OPENING_BALANCE, Books
@@ -49,7 +49,7 @@ def two_servers() -> Iterator[tuple[EmbeddedServer, EmbeddedServer]]:
     major = int(os.environ.get("SYNCPOINT_TEST_POSTGRESQL", "18"))
     room = {"max_connections": "300"}
     new = (server_of(major, slots=400, settings=room) for _ in range(2))
-    with running(*new) as (first, second):
+    with run_servers(*new) as (first, second):
         yield first, second
 
 

@@ -12,15 +12,15 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.events import AbortRequested, Decide
-from syncpoint.coordinator.log.base import Answer, Proposal, Record, Stands
+from syncpoint.coordinator.log.base import DecisionRecord, Proposal, ProposalResult, Recorded
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.log.sqlite.store import Store
-from syncpoint.coordinator.model import FINISHED, Branch, Ending, Vote, VoteKind, Xid
-from syncpoint.coordinator.protocol import RULES, Phase, Transaction
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Vote, VoteKind, Xid
+from syncpoint.coordinator.protocol import RULES, Phase, TransactionStateMachine
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres import work
-from syncpoint.participants.postgres.finishing import Finisher
-from syncpoint.participants.postgres.replies import Meaning, read_prepare
+from syncpoint.participants.postgres.finishing import BranchCompleter
+from syncpoint.participants.postgres.replies import ResponseClass, classify_prepare
 from syncpoint.postgres import PostgreSQL
 from tests.crash.matrix import Case, Fault, Way
 
@@ -55,16 +55,16 @@ def _commit_with_the_vote() -> None:
 
 
 def _answer_without_writing() -> None:
-    async def lying(self: SQLiteLog, proposal: Proposal) -> Answer:
-        return Stands(Record(proposal.transaction, proposal.decision), ours=True)
+    async def lying(self: SQLiteLog, proposal: Proposal) -> ProposalResult:
+        return Recorded(DecisionRecord(proposal.transaction, proposal.decision), created=True)
 
     SQLiteLog.propose = lying  # type: ignore[method-assign]
 
 
 def _take_silence_for_yes() -> None:
-    def hopeful(reply: Any) -> Meaning:
-        meaning = read_prepare(reply)
-        return Meaning.DONE if meaning is Meaning.IN_DOUBT else meaning
+    def hopeful(reply: Any) -> ResponseClass:
+        meaning = classify_prepare(reply)
+        return ResponseClass.DONE if meaning is ResponseClass.IN_DOUBT else meaning
 
     vars(work)["read_prepare"] = hopeful
 
@@ -76,56 +76,56 @@ def _always_say_committed() -> None:
 
 
 def _leave_what_is_committed() -> None:
-    async def idle(self: Finisher, branch: Branch) -> Ending:
+    async def idle(self: BranchCompleter, branch: Branch) -> BranchOutcome:
         return FINISHED
 
-    Finisher.commit = idle  # type: ignore[method-assign]
-    Finisher.commit_at_once = lambda self, branch: None  # type: ignore[method-assign]
+    BranchCompleter.commit = idle  # type: ignore[method-assign]
+    BranchCompleter.commit_nowait = lambda self, branch: None  # type: ignore[method-assign]
 
 
 def _leave_what_is_aborted() -> None:
-    async def idle(self: Finisher, branch: Branch, in_doubt: object) -> Ending:
+    async def idle(self: BranchCompleter, branch: Branch, in_doubt: object) -> BranchOutcome:
         return FINISHED
 
-    Finisher.roll_back = idle  # type: ignore[method-assign]
+    BranchCompleter.roll_back = idle  # type: ignore[method-assign]
 
 
 def _take_no_claims() -> None:
     propose = SQLiteLog.propose
 
-    async def unclaimed(self: SQLiteLog, proposal: Proposal) -> Answer:
+    async def unclaimed(self: SQLiteLog, proposal: Proposal) -> ProposalResult:
         return await propose(self, msgspec.structs.replace(proposal, claims=()))
 
     SQLiteLog.propose = unclaimed  # type: ignore[method-assign]
 
 
 def _name_one_branch() -> None:
-    all_voted = Transaction._all_voted
+    all_voted = TransactionStateMachine._on_all_voted
 
-    def forgetful(self: Transaction) -> list[Any]:
+    def forgetful(self: TransactionStateMachine) -> list[Any]:
         (decide,) = all_voted(self)
         assert isinstance(decide, Decide)
         decision = msgspec.structs.replace(decide.decision, branches=decide.decision.branches[:1])
         return [Decide(decision, decide.claims, decide.attachment)]
 
-    Transaction._all_voted = forgetful  # type: ignore[method-assign]
+    TransactionStateMachine._on_all_voted = forgetful  # type: ignore[method-assign]
 
 
 def _sweep_every_log() -> None:
-    async def greedy(self: Finisher, log: Any) -> list[Branch]:
-        async with self._connection() as connection:
-            reply = await connection.ask(b"SELECT gid FROM pg_prepared_xacts")
+    async def greedy(self: BranchCompleter, log: Any) -> list[Branch]:
+        async with self._checkout() as connection:
+            reply = await connection.execute(b"SELECT gid FROM pg_prepared_xacts")
         xids = [Xid.parse(gid or "") for (gid,) in reply.rows]
         return [Branch(xid, self._name) for xid in xids if xid is not None]
 
-    Finisher.recover = greedy  # type: ignore[method-assign]
+    BranchCompleter.recover = greedy  # type: ignore[method-assign]
 
 
 def _delete_with_the_mark() -> None:
-    def careless(self: Store, marks: Any) -> None:
+    def careless(self: SQLiteStore, marks: Any) -> None:
         self._connection.execute("DELETE FROM record")
 
-    Store.finish = careless  # type: ignore[method-assign]
+    SQLiteStore.finish = careless  # type: ignore[method-assign]
 
 
 PLANTED = {

@@ -26,7 +26,7 @@ from syncpoint import AlreadyDecided, Coordinator, OutcomeUnknown, Settings, Tra
 from syncpoint.coordinator import cli
 from syncpoint.coordinator.errors import HeuristicOutcome
 from syncpoint.coordinator.log import base
-from syncpoint.coordinator.transaction.context import running
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 from tests.crash import fates, kafka_planted, planted, saga_shop
@@ -160,7 +160,7 @@ class Service:
     async def work(self, account: str) -> None:
         way, name = self.plan.way, self._own_id()
         if way is Way.ALONE:
-            transaction = running()
+            transaction = active_transaction()
             assert transaction is not None and transaction.id == name  # which is read, and leaves
         first = await self.accounts.connection()
         if way is Way.EXAMINED:
@@ -207,7 +207,7 @@ class Service:
 
     def _own_id(self) -> str:
         """Tell the id without reading it: that would make every commit a recorded one."""
-        transaction = running()
+        transaction = active_transaction()
         assert transaction is not None
         self.say("id", transaction._driver.core.id)
         return transaction._driver.core.id

@@ -21,7 +21,7 @@ from syncpoint import Coordinator, Sagas, Settings, Unknown
 from syncpoint.coordinator.errors import SagaCompensated
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 
 if TYPE_CHECKING:
     from tests.crash.fates import Wire
@@ -197,9 +197,9 @@ async def place_many(plan: Plan, wire: Wire) -> None:
         for name in orders:
             try:
                 await shop.order.with_id(name)(name, is_declined(name))
-                wire.say("told", name, State.COMPLETED)
+                wire.say("told", name, SagaState.COMPLETED)
             except SagaCompensated:
-                wire.say("told", name, State.COMPENSATED)
+                wire.say("told", name, SagaState.COMPENSATED)
 
     async with shop.coordinator:
         wire.say("open", shop.coordinator.engine().member)

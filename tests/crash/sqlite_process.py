@@ -17,11 +17,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import Answer, Attempt, LogIdentity, Proposal, Stands
+from syncpoint.coordinator.log.base import (
+    KeyAttempt,
+    LogIdentity,
+    Proposal,
+    ProposalResult,
+    Recorded,
+)
 from syncpoint.coordinator.log.sqlite import SQLiteLog, writer
-from syncpoint.coordinator.log.sqlite.batched_writes import Together
+from syncpoint.coordinator.log.sqlite.batched_writes import BulkWriter
 from syncpoint.coordinator.log.sqlite.lock import FileLock
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -59,8 +65,8 @@ def say(*words: object) -> None:
     print(*words, flush=True)
 
 
-def decision_of(answer: Answer) -> Decision:
-    if not isinstance(answer, Stands):
+def decision_of(answer: ProposalResult) -> Decision:
+    if not isinstance(answer, Recorded):
         raise TypeError(answer)
     return answer.record.decision
 
@@ -82,7 +88,7 @@ async def race(path: Path, name: str, count: str) -> None:
             aborts = draw.random() < 0.5
             decision = ABORT if aborts else commit(identity.id, transaction, name)
             answer = await log.propose(Proposal(transaction, decision))
-            say(number, shown(decision_of(answer)), isinstance(answer, Stands) and answer.ours)
+            say(number, shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
 
     await asyncio.gather(*(propose() for _ in range(8)))
     await log.close()
@@ -106,7 +112,7 @@ async def race_for_names(path: Path, name: str, count: str) -> None:
         while numbers:
             number = numbers.pop()
             # The time of an attempt tells whose it is.
-            attempt = Attempt(transaction_id(identity, number), ord(name), MEMBER)
+            attempt = KeyAttempt(transaction_id(identity, number), ord(name), MEMBER)
             stands = (await log.name_attempt(key(number), attempt, None)).attempt
             assert stands is not None
             say(number, chr(stands.timeout_ms), stands == attempt)
@@ -148,9 +154,9 @@ async def once(path: Path, number: str, *how: str) -> None:
     if "forked" in how and os.fork() == 0:
         sys.stdin.read()
         os._exit(0)
-    propose = Store.propose
+    propose = SQLiteStore.propose
 
-    def interrupted(self: Store, new: object) -> object:
+    def interrupted(self: SQLiteStore, new: object) -> object:
         outcome = propose(self, new)  # type: ignore[arg-type]
         if "drop" in how:
             os.close(os.open(f"{path}-shm", os.O_RDONLY))
@@ -161,16 +167,16 @@ async def once(path: Path, number: str, *how: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         return outcome
 
-    Store.propose = interrupted  # type: ignore[method-assign, assignment]
+    SQLiteStore.propose = interrupted  # type: ignore[method-assign, assignment]
     # One statement is a transaction of its own, which nothing here can get into.
-    Together.write = lambda self, rows: False  # type: ignore[method-assign]
+    BulkWriter.write = lambda self, rows: False  # type: ignore[method-assign]
     if "after" in how:
         vars(writer)["deliver"] = lambda *answers: os.kill(os.getpid(), signal.SIGKILL)
     say("ready")
     transaction = transaction_id(identity, int(number))
     decision = commit(identity.id, transaction, "once")
     answer = await log.propose(Proposal(transaction, decision))
-    say(shown(decision_of(answer)), isinstance(answer, Stands) and answer.ours)
+    say(shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
     await log.close()
 
 
@@ -190,7 +196,7 @@ async def full_disk(path: Path) -> None:
     log = SQLiteLog(path)
     identity = await log.open()
 
-    async def propose(number: int) -> Answer:
+    async def propose(number: int) -> ProposalResult:
         transaction = transaction_id(identity, number)
         decision = commit(identity.id, transaction, "full")
         return await log.propose(Proposal(transaction, decision, attachment=b"x" * 50_000))
@@ -205,7 +211,7 @@ async def full_disk(path: Path) -> None:
     say(shown(decision_of(await log.propose(Proposal(transaction_id(identity, 0), ABORT)))))
     limit_files_to(resource.RLIM_INFINITY)
     answer = await propose(1)
-    say(shown(decision_of(answer)), isinstance(answer, Stands) and answer.ours)
+    say(shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
     await log.close()
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.model import Status
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.location import KafkaMode
 from syncpoint.testing import POINTS
 from tests.crash.accounting import DELEGATED, Facts, violations
 from tests.crash.kafka_batch import KafkaBatch
@@ -58,7 +58,7 @@ ONLY_SENT = books(
     status=Status.UNDECIDED,
 )
 FINE = Facts(
-    case=KafkaCase(Way.COMMIT, "ask:after", 1, Fault.KILLED, mode=Mode.LAST_RESOURCE),
+    case=KafkaCase(Way.COMMIT, "ask:after", 1, Fault.KILLED, mode=KafkaMode.LAST_RESOURCE),
     transaction="one",
     hit=True,
     said=(),

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from syncpoint.saga.model import State
-from syncpoint.saga.working import Working
+from syncpoint.saga.model import SagaState
+from syncpoint.saga.working import StepContext
 from tests.crash.matrix import Way
 from tests.crash.nursery import Process
 from tests.crash.place import Place
@@ -73,7 +73,7 @@ class Street:
 
         return dict(await asyncio.gather(*(one(each) for each in places)))
 
-    async def until_all_have_ended(self, sagas: list[str]) -> dict[str, State]:
+    async def until_all_have_ended(self, sagas: list[str]) -> dict[str, SagaState]:
         """Another process goes on with all of them, and begins those that were not recorded yet."""
         shop = self.shop()
         async with shop.coordinator:
@@ -105,7 +105,7 @@ async def test_every_step_has_its_effect_whoever_dies(place: Place, way: Way) ->
     assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
     states = await street.until_all_have_ended([saga for saga, point in killed.items() if point])
     completed = way is Way.COMMIT
-    assert set(states.values()) == {State.COMPLETED if completed else State.COMPENSATED}
+    assert set(states.values()) == {SagaState.COMPLETED if completed else SagaState.COMPENSATED}
     effects = read_effects(place.direct)
     wrong = {
         f"{saga}, killed at {killed[saga]}": found
@@ -122,7 +122,7 @@ async def test_a_key_for_each_call_would_be_noticed(
     await street.open()
     killed = await street.order("reserve:done")
     assert killed.said("reached")
-    monkeypatch.setattr(Working, "key", lambda self, operation: secrets.token_hex(8))
+    monkeypatch.setattr(StepContext, "key", lambda self, operation: secrets.token_hex(8))
     (order,) = await street.until_all_have_ended(["order-reserve:done"])
     assert "reserve had 2 keys" in read_effects(place.direct)[order].wrong(completed=False)
 

@@ -174,7 +174,7 @@ async def test_killed_before_or_after_the_write_but_before_the_answer(
             assert process.lines() == ["ready"]
         transaction = transaction_id(identity, number)
         again = Proposal(transaction, commit(identity.id, transaction, "once"))
-        assert stands(await log.propose(again)).ours == (moment == "before")
+        assert stands(await log.propose(again)).created == (moment == "before")
         assert shown(decision_of(await log.propose(Proposal(transaction, ABORT)))) == "once"
 
 
@@ -205,7 +205,7 @@ async def test_locks_that_vanish_do_not_let_two_win(
         process.go_on()
         assert process.line() == "once True"
         answer = stands(await proposing)
-        assert (shown(answer.record.decision), answer.ours) == ("once", False)
+        assert (shown(answer.record.decision), answer.created) == ("once", False)
 
 
 async def test_without_our_own_lock_two_would_win(
@@ -218,7 +218,7 @@ async def test_without_our_own_lock_two_would_win(
     with Process("once", path, 0, "unguarded", "drop", "hold") as process:
         assert [process.line(), process.line()] == ["ready", "holding"]
         proposal = Proposal(transaction_id(identity, 0), ABORT)
-        assert stands(await log.propose(proposal)).ours
+        assert stands(await log.propose(proposal)).created
         process.go_on()
         assert process.line() == "once True", "both won"
 
@@ -235,7 +235,7 @@ async def test_a_process_that_holds_the_lock_and_dies_hangs_nobody(
             await log.propose(proposal)
         process.kill()
         process.wait()
-        assert stands(await log.propose(proposal)).ours
+        assert stands(await log.propose(proposal)).created
 
 
 async def test_a_forked_child_does_not_keep_the_lock_of_its_dead_parent(
@@ -245,7 +245,7 @@ async def test_a_forked_child_does_not_keep_the_lock_of_its_dead_parent(
     with Process("once", path, 0, "forked", "die", "before") as process:
         assert process.wait(20) < 0
         # The child still runs: it waits for the end of our pipe.
-        assert stands(await log.propose(Proposal(transaction_id(identity, 0), ABORT))).ours
+        assert stands(await log.propose(Proposal(transaction_id(identity, 0), ABORT))).created
 
 
 def test_a_log_that_came_over_a_fork_says_so(path: Path) -> None:
@@ -322,7 +322,7 @@ async def test_after_an_error_of_fsync_this_process_is_done_with_the_file(
     log = SQLiteLog(path)
     identity = await log.open()
     proposal = Proposal(transaction_id(identity, 0), ABORT)
-    assert stands(await log.propose(proposal)).ours
+    assert stands(await log.propose(proposal)).created
     disk.sync_error = error_of_fsync()
     lost = Proposal(transaction_id(identity, 1), ABORT)
     with pytest.raises(LogUnavailable, match="restart this process"):
@@ -359,14 +359,14 @@ async def test_a_write_without_space_loses_its_batch_only(path: Path, disk: Disk
     disk.write_error = None
     for proposal in proposals:
         assert (await log.read(proposal.transaction)).record is None
-        assert stands(await log.propose(proposal)).ours
+        assert stands(await log.propose(proposal)).created
     await log.close()
 
 
 async def test_on_a_full_disk_nothing_begins_and_no_lock_is_left(
     path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.writer.ROOM_SECONDS", 0.01)
+    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.writer.DISK_FULL_PROBE_INTERVAL", 0.01)
     a, b = Memory("a"), Memory("b")
     shop = Coordinator(f"sqlite:///{path}", cluster="shop", participants=[a, b], settings=QUICK)
     sagas = Sagas(shop)
@@ -411,7 +411,7 @@ async def test_what_may_stand_on_a_full_disk_is_not_taken_for_refused(
     for error, is_definite in (("WRITE", True), ("SHMSIZE", False)):
         raised = apsw.IOError("no space")
         raised.extendedresult = getattr(apsw, f"SQLITE_IOERR_{error}")  # type: ignore[attr-defined]
-        assert file.is_definite(raised) is is_definite
+        assert file.is_certainly_uncommitted(raised) is is_definite
     disk.write_error = apsw.FullError("no space")
     with pytest.raises(LogFull) as full:
         await log.propose(Proposal(transaction_id(identity, 0), ABORT))

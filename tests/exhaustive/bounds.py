@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.sweep import clear_mark, horizon_candidate
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.engine.sweep import horizon_candidate, low_watermark
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import Branch, BranchId, Claim, LogId, MemberId, TransactionId, Xid
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 
 IDS = (
     TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"),
@@ -81,9 +81,9 @@ class Bounds(NamedTuple):
 class Parts(NamedTuple):
     """The real code that is searched; a planted bug puts something else in one of the places."""
 
-    transaction: Any = Transaction
-    register: Any = Register
-    clear_mark: Any = clear_mark
+    transaction: Any = TransactionStateMachine
+    register: Any = LogState
+    clear_mark: Any = low_watermark
     horizon_candidate: Any = horizon_candidate
 
 

@@ -7,12 +7,11 @@ from typing import Any
 
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Answered,
     AskLastResource,
-    Carry,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitOnePhase,
+    CommitWithDecision,
     Decide,
     Decided,
     Enlisted,
@@ -20,21 +19,22 @@ from syncpoint.coordinator.events import (
     Finished,
     NotRecorded,
     Prepare,
+    ProposalRejected,
     RecordAnswer,
-    Refused,
-    Report,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     ClaimHeld,
+    CompletionMark,
     KeyState,
-    LockGone,
-    Mark,
+    LockNotHeld,
     Proposal,
-    Stands,
+    Recorded,
 )
 from syncpoint.coordinator.model import ABORT, Branch, TransactionId, Verdict, Vote, VoteKind
 from syncpoint.coordinator.protocol import Phase
@@ -69,12 +69,15 @@ READY = Vote(VoteKind.READY, b"nothing prepared")
 READ = Vote(VoteKind.READ_ONLY)
 NO = Vote(VoteKind.ABORTED, reason="a constraint failed")
 SILENT = Vote(VoteKind.ABORTED, reason="did not answer prepare", retryable=True)
-COMMIT_ANSWER, ABORT_ANSWER = Answered(Verdict.COMMIT), Answered(Verdict.ABORT, "no", True)
+COMMIT_ANSWER, ABORT_ANSWER = (
+    ResourceDecided(Verdict.COMMIT),
+    ResourceDecided(Verdict.ABORT, "no", True),
+)
 UNENDED = (WORKING, CUT)
 _HERE = ("local", "one phase", "carrier")
 
 
-ON_SESSION = (Prepare, Carry, CommitOnePhase)
+ON_SESSION = (Prepare, CommitWithDecision, CommitOnePhase)
 """What travels on a session of its own, so that it is never sent again and never doubled."""
 
 ONCE = (*ON_SESSION, Became, Settle, Name, ReadKey, Slow)
@@ -88,13 +91,13 @@ _SERVE = {
     Commit: "commit",
     Rollback: "roll_back",
     Decide: "decide",
-    Carry: "carry",
+    CommitWithDecision: "carry",
     RecordAnswer: "record_answer",
     AskLastResource: "ask",
     CommitOnePhase: "commit_one_phase",
     Became: "what_became",
-    Mark: "mark",
-    Report: "report",
+    CompletionMark: "mark",
+    ReportHeuristic: "report",
     Serve: "serve",
     Settle: "settle",
     Name: "name",
@@ -214,7 +217,7 @@ class Deliveries(World):
         for number in draft.mail:
             mail = self.mails[number]
             what = mail.what.request if isinstance(mail.what, Slow) else mail.what
-            same = mail.sender == rollback.sender and isinstance(what, Prepare | Carry)
+            same = mail.sender == rollback.sender and isinstance(what, Prepare | CommitWithDecision)
             if not same or what.branch.id != rollback.what.branch.id:
                 continue
             draft.mail.remove(number)
@@ -238,7 +241,7 @@ class Deliveries(World):
 
     def carry(self, draft: Draft, mail: Mail) -> Served:
         """The branch commits with the record in one transaction, or neither does."""
-        action: Carry = mail.what
+        action: CommitWithDecision = mail.what
         place, branch = self.place(draft, action.branch), action.branch.id
         if draft.branches[place] in UNENDED:
             refusing = draft.twin()
@@ -254,31 +257,31 @@ class Deliveries(World):
             )
             draft.branches[place] = COMMITTED
             answer = self.change_log(draft, mail, lambda log: log.propose(proposal))
-            if isinstance(answer, Stands) and answer.ours:
+            if isinstance(answer, Recorded) and answer.created:
                 self.end(draft, place, COMMITTED)
                 yield draft, Decided(action.decision, frozenset((branch,)))
                 return
             draft.branches[place] = WORKING
             self.end(draft, place, ABORTED)
             if isinstance(answer, ClaimHeld):
-                yield draft, ClaimStands(answer.claim, answer.holder)
+                yield draft, ClaimConflict(answer.claim, answer.holder)
                 return
         yield draft, NotRecorded(NO.reason, False)
 
     def read_answer(self, answer: Any) -> Event:
         if isinstance(answer, BelowHorizon):
-            return Refused()
+            return ProposalRejected()
         if isinstance(answer, ClaimHeld):
-            return ClaimStands(answer.claim, answer.holder)
-        if isinstance(answer, LockGone):
-            return ClaimStands(answer.claim)
-        assert isinstance(answer, Stands)
+            return ClaimConflict(answer.claim, answer.holder)
+        if isinstance(answer, LockNotHeld):
+            return ClaimConflict(answer.claim)
+        assert isinstance(answer, Recorded)
         return Decided(answer.record.decision, answer.record.ended, answer.record.answer)
 
     def record_answer(self, draft: Draft, mail: Mail) -> Served:
         transaction, verdict = IDS[mail.transaction], mail.what.verdict
         stands = self.change_log(draft, mail, lambda log: log.record_answer(transaction, verdict))
-        yield draft, Refused() if stands is None else Resolved(stands)
+        yield draft, ProposalRejected() if stands is None else Resolved(stands)
 
     def ask(self, draft: Draft, mail: Mail) -> Served:
         place = self.place(draft, mail.what.branch)
@@ -367,7 +370,7 @@ class Deliveries(World):
             self.refused_caller(draft, mail)
         elif isinstance(answer, KeyState) and answer.holder is not None:
             self._key_has_committed(draft, mail, answer.holder)
-        elif isinstance(answer, Stands) and answer.record.decision.verdict is not Verdict.ABORT:
+        elif isinstance(answer, Recorded) and answer.record.decision.verdict is not Verdict.ABORT:
             self._key_has_committed(draft, mail, answer.record.transaction)
         else:
             self.send(draft, mail._replace(what=Name(former)))
@@ -397,7 +400,7 @@ class Deliveries(World):
         """A request is lost; None where that only means that it comes later."""
         mail = self.mails[number]
         original = 0 <= mail.sender < self.originals
-        if original and not isinstance(mail.what, (*ON_SESSION, Mark, Serve, Slow)):
+        if original and not isinstance(mail.what, (*ON_SESSION, CompletionMark, Serve, Slow)):
             return None  # it is sent again
         draft = Draft(state)
         draft.mail.remove(number)
@@ -414,7 +417,7 @@ class Deliveries(World):
 
     def miss(self, draft: Draft, mail: Mail) -> None:
         """The sender got no answer to what is not on its way any more."""
-        if isinstance(mail.what, Mark):
+        if isinstance(mail.what, CompletionMark):
             return
         if isinstance(mail.what, Serve):
             self.rest(draft, mail.sender)
@@ -422,7 +425,7 @@ class Deliveries(World):
             self.sweep_misses(draft, mail.sender - self.originals)
         elif isinstance(mail.what, Prepare):
             self.feed(draft, mail.sender, Voted(mail.what.branch.id, SILENT))
-        elif isinstance(mail.what, Carry):
+        elif isinstance(mail.what, CommitWithDecision):
             self.feed(draft, mail.sender, AbortRequested(SILENT.reason, SILENT.retryable))
         elif isinstance(mail.what, CommitOnePhase):
             self.send(draft, mail._replace(what=Became(mail.what)))

@@ -15,10 +15,10 @@ from msgspec import structs
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import Action, Decide, Event
-from syncpoint.coordinator.log.base import LogIdentity, Record
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import LogId, TransactionId, Verdict
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.simulation.checkers import Violation
 
 _TOLD_ONLY = ("reason", "retryable", "_heuristic", "_attachment")
@@ -26,16 +26,16 @@ _WITHOUT_ORDER = ("_votes", "_out", "_unended")
 
 
 class Cores:
-    """All states of `Transaction` that were met, by number."""
+    """All states of `TransactionStateMachine` that were met, by number."""
 
     def __init__(self) -> None:
-        self.cores: list[Transaction] = []
+        self.cores: list[TransactionStateMachine] = []
         self._numbers: dict[Hashable, int] = {}
         self._steps: dict[tuple[int, Event], tuple[int, tuple[Action, ...]]] = {}
 
-    def number(self, core: Transaction) -> int:
+    def number(self, core: TransactionStateMachine) -> int:
         held: list[Hashable] = [type(core), core.id]
-        for slot in Transaction.__slots__:
+        for slot in TransactionStateMachine.__slots__:
             if slot in _TOLD_ONLY:
                 continue
             value = getattr(core, slot)
@@ -72,9 +72,9 @@ def _in_order(action: Action) -> Action:
     return structs.replace(action, decision=decision)
 
 
-def copied(core: Transaction) -> Transaction:
-    twin: Transaction = type(core).__new__(type(core))
-    for slot in Transaction.__slots__:
+def copied(core: TransactionStateMachine) -> TransactionStateMachine:
+    twin: TransactionStateMachine = type(core).__new__(type(core))
+    for slot in TransactionStateMachine.__slots__:
         value = getattr(core, slot)
         setattr(twin, slot, dict(value) if isinstance(value, dict) else value)
     return twin
@@ -83,7 +83,7 @@ def copied(core: Transaction) -> Transaction:
 class View(NamedTuple):
     """What a register says of each transaction of the world, in their order."""
 
-    records: tuple[Record | None, ...]
+    records: tuple[DecisionRecord | None, ...]
     statuses: tuple[str, ...]
     """undecided, commit, abort, forgotten."""
     named: tuple[frozenset[str], ...]
@@ -91,22 +91,22 @@ class View(NamedTuple):
 
 
 class Logs:
-    """All states of `Register` that were met, by number."""
+    """All states of `LogState` that were met, by number."""
 
     def __init__(
-        self, register: Callable[[LogIdentity], Register], transactions: tuple[TransactionId, ...]
+        self, register: Callable[[LogIdentity], LogState], transactions: tuple[TransactionId, ...]
     ) -> None:
-        self.registers: list[Register] = []
+        self.registers: list[LogState] = []
         self.views: list[View] = []
         self._register = register
         self._transactions = transactions
         self._numbers: dict[Hashable, int] = {}
         self._steps: dict[tuple[int, Hashable], tuple[int, Any]] = {}
 
-    def new(self, created_ms: int) -> Register:
+    def new(self, created_ms: int) -> LogState:
         return self._register(LogIdentity(LogId("10" * 8), created_ms))
 
-    def number(self, register: Register) -> int:
+    def number(self, register: LogState) -> int:
         held = (
             frozenset(register._records.items()),
             register.horizon,
@@ -120,7 +120,7 @@ class Logs:
             self.views.append(self._view(register))
         return number
 
-    def _view(self, register: Register) -> View:
+    def _view(self, register: LogState) -> View:
         readings = [register.read(transaction) for transaction in self._transactions]
         records = tuple(reading.record for reading in readings)
         return View(
@@ -136,7 +136,7 @@ class Logs:
         )
 
     def step(
-        self, number: int, name: Hashable, operation: Callable[[Register], Any]
+        self, number: int, name: Hashable, operation: Callable[[LogState], Any]
     ) -> tuple[int, Any]:
         """What an operation makes of a register, and its answer. `name` says which one it is."""
         known = self._steps.get((number, name))
@@ -149,7 +149,7 @@ class Logs:
         return done
 
 
-def _copied(register: Register) -> Register:
+def _copied(register: LogState) -> LogState:
     twin = copy.copy(register)
     for name, held in vars(register).items():
         if isinstance(held, dict):
@@ -157,7 +157,7 @@ def _copied(register: Register) -> Register:
     return twin
 
 
-def _status(record: Record | None, below: bool) -> str:
+def _status(record: DecisionRecord | None, below: bool) -> str:
     if record is None:
         return "forgotten" if below else "undecided"
     verdict = record.answer or record.decision.verdict

@@ -15,7 +15,7 @@ from syncpoint.coordinator.events import (
     Prepare,
     Rollback,
 )
-from syncpoint.coordinator.log.base import Mark
+from syncpoint.coordinator.log.base import CompletionMark
 from syncpoint.coordinator.model import ABORT, TransactionId
 from syncpoint.coordinator.protocol import Phase
 from tests.exhaustive.bounds import (
@@ -83,7 +83,7 @@ class Searched(Sweeping):
                 mail = self.mails[number]
                 if isinstance(mail.what, Commit | Rollback):
                     again = self._has_ended(draft, number, mail)
-                elif isinstance(mail.what, Mark):
+                elif isinstance(mail.what, CompletionMark):
                     record = view.records[mail.transaction]
                     again = (
                         mail.what.branch in record.ended if record else self._is_closed(draft, mail)
@@ -318,7 +318,7 @@ class Searched(Sweeping):
 def _brief(what: Any) -> str:
     from tests.protocol.values import describe, tell
 
-    if isinstance(what, Mark):
+    if isinstance(what, CompletionMark):
         return f"mark {bytes.fromhex(what.branch).lstrip(bytes(1)).decode()}"
     for words in (lambda: describe(what, {}), lambda: tell(what)):
         try:

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Carry,
+    CommitWithDecision,
     Decide,
     Decided,
     Enlisted,
@@ -22,9 +22,9 @@ from syncpoint.coordinator.events import (
     NotRecorded,
     Voted,
 )
-from syncpoint.coordinator.log.base import Record, Stands
+from syncpoint.coordinator.log.base import DecisionRecord, Recorded
 from syncpoint.coordinator.model import ABORT, Branch
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.exhaustive.bounds import OTHER_LOG, SMALL, Bounds, Parts
 from tests.exhaustive.delivering import Served
 from tests.exhaustive.moves import Searched
@@ -95,7 +95,7 @@ def _names_too_little(self: Any) -> list[Any]:
         )
         if isinstance(action, Decide)
         else action
-        for action in Transaction._all_voted(self)
+        for action in TransactionStateMachine._on_all_voted(self)
     ]
 
 
@@ -191,14 +191,14 @@ class _DerivesNames(Searched):
 
 class _MovesByLease(Searched):
     def settle(self, draft: Draft, mail: Mail) -> Served:
-        yield draft, Stands(Record(mail.what.former, ABORT), ours=True)
+        yield draft, Recorded(DecisionRecord(mail.what.former, ABORT), created=True)
 
 
 class _SilenceIsRefusal(Searched):
     """Whoever is not answered takes it for a definite no."""
 
     def miss(self, draft: Draft, mail: Mail) -> None:
-        if mail.sender < self.originals and isinstance(mail.what, Carry):
+        if mail.sender < self.originals and isinstance(mail.what, CommitWithDecision):
             self.feed(draft, mail.sender, NotRecorded())
         else:
             super().miss(draft, mail)

@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import Any, NamedTuple
 
 from syncpoint.coordinator.events import AbortRequested, Event
-from syncpoint.coordinator.members.base import Beat, InFlight
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import Branch, MemberId, TransactionId, id_floor
 from syncpoint.coordinator.protocol import Phase
 from tests.exhaustive.bounds import (
@@ -45,7 +45,7 @@ class Stage(NamedTuple):
 
     kind: str = "idle"
     old: bool = False
-    flights: tuple[InFlight, ...] = ()
+    flights: tuple[InFlightTransaction, ...] = ()
     scanned: tuple[str, ...] = ()
     missed: tuple[str, ...] = ()
     seen: tuple[int, ...] = ()
@@ -234,15 +234,17 @@ class Sweeping(Deliveries):
             return IDLE
         return Stage("swept", stage.old, clears=stage.clears)
 
-    def flights(self, state: State) -> Iterator[InFlight]:
+    def flights(self, state: State) -> Iterator[InFlightTransaction]:
         """What living originals publish of what they drive."""
         for original, core in enumerate(state.originals):
             if core >= 0:
                 phase = self.cores.cores[core].phase
-                yield InFlight(IDS[self.bounds.drives[original]], 0.0, phase.value)
+                yield InFlightTransaction(IDS[self.bounds.drives[original]], 0.0, phase.value)
 
-    def _alive(self, flights: tuple[InFlight, ...], old: bool) -> dict[MemberId, Beat]:
-        beat = Beat(OLD_MS if old else YOUNG_MS, 1, flights)
+    def _alive(
+        self, flights: tuple[InFlightTransaction, ...], old: bool
+    ) -> dict[MemberId, Heartbeat]:
+        beat = Heartbeat(OLD_MS if old else YOUNG_MS, 1, flights)
         return {MemberId("20" * 8): beat}
 
     def _clears(self, stage: Stage, records: Any) -> tuple[tuple[str, TransactionId], ...]:
@@ -251,7 +253,7 @@ class Sweeping(Deliveries):
             (
                 resource,
                 self.parts.clear_mark(
-                    began_ms=OLD_MS if stage.old else YOUNG_MS,
+                    started_ms=OLD_MS if stage.old else YOUNG_MS,
                     retention_ms=RETENTION_MS,
                     alive=self._alive(stage.flights, stage.old),
                     seen=[

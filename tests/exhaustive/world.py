@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Any
 
 from syncpoint.coordinator.events import Action, Enlisted, Event, Forget, Published
-from syncpoint.coordinator.log.base import Attempt, Mark, Proposal
+from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Proposal
 from syncpoint.coordinator.model import BranchId, Decision, Outcome, Verdict, id_floor
 from syncpoint.coordinator.protocol import Phase
 from tests.exhaustive.bounds import (
@@ -106,8 +106,8 @@ class World:
             meddled=False,
         )
 
-    def attempt(self, transaction: int) -> Attempt:
-        return Attempt(IDS[transaction], 1000, self.branches[0].xid.member)
+    def attempt(self, transaction: int) -> KeyAttempt:
+        return KeyAttempt(IDS[transaction], 1000, self.branches[0].xid.member)
 
     def new_core(self, transaction: int) -> int:
         """A coordinator's core with its branches enlisted, before anything is asked for."""
@@ -132,12 +132,12 @@ class World:
         number = self._mail_numbers.setdefault(mail, len(self.mails))
         if number == len(self.mails):
             self.mails.append(mail)
-            self.waiting.append(NOBODY if isinstance(mail.what, Mark) else mail.sender)
+            self.waiting.append(NOBODY if isinstance(mail.what, CompletionMark) else mail.sender)
         return number
 
     def send(self, draft: Draft, mail: Mail) -> None:
         number = self.mail_number(mail)
-        if number not in draft.mail or not isinstance(mail.what, Mark):
+        if number not in draft.mail or not isinstance(mail.what, CompletionMark):
             draft.mail.append(number)  # to mark a branch twice changes nothing
 
     def feed(self, draft: Draft, original: int, event: Event) -> None:
@@ -159,7 +159,7 @@ class World:
         for action in actions:
             what: Any = action
             if isinstance(action, Forget):
-                what = Mark(IDS[transaction], action.branch)
+                what = CompletionMark(IDS[transaction], action.branch)
             self.send(draft, Mail(sender, transaction, what))
 
     def waits(self, draft: Draft, sender: int) -> bool:

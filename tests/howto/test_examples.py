@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Record
+from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.clusters import STORES, shared_log
@@ -74,7 +74,7 @@ async def decisions_in(url: str) -> list[Verdict]:
     await log.open()
     try:
         page = await log.scan(None, 10, unfinished_only=False)
-        return [each.decision.verdict for each in page.records if isinstance(each, Record)]
+        return [each.decision.verdict for each in page.records if isinstance(each, DecisionRecord)]
     finally:
         await log.close()
 

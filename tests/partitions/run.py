@@ -12,7 +12,7 @@ from typing import get_args
 import msgspec
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.participants.postgres.programs import find_programs
+from syncpoint.participants.postgres.programs import find_binaries
 from tests.partitions.network import Host, Link, Network
 from tests.partitions.servers import Cluster
 from tests.support.postgres import gids, query
@@ -62,7 +62,7 @@ def draw_links(draw: random.Random, sides: Sides) -> tuple[list[Link], str]:
 
 def run(log: str, seed: int, seconds: float, folder: Path, report: Callable[[str], None]) -> Result:
     """Partition for `seconds`, leaving the logs of the clients and the evidence in `folder`."""
-    find_programs(None)  # Nothing can be downloaded inside the namespaces.
+    find_binaries(None)  # Nothing can be downloaded inside the namespaces.
     if log == "etcd":
         EmbeddedEtcd().prepare()
     with Network() as network:

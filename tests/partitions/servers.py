@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd, Node
+from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
+from syncpoint.coordinator.embedded.etcd import EtcdNode as Node
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.partitions.network import SUBNET, Host, Network
 from tests.support.paxos import url_of
@@ -24,8 +25,8 @@ class Database(EmbeddedServer):
         with self.machine.entered():
             return super().start()
 
-    def _make_data(self) -> None:
-        super()._make_data()
+    def _init_data_directory(self) -> None:
+        super()._init_data_directory()
         with (self._data / "pg_hba.conf").open("a") as file:
             file.write(f"host all all {SUBNET}.0/24 scram-sha-256\n")
 
@@ -39,9 +40,9 @@ class EtcdNode(Node):
         with self.machine.entered():
             return super()._run(command)
 
-    def _ask(self, path: str) -> str:
+    def _http_get(self, path: str) -> str:
         with self.machine.entered():
-            return super()._ask(path)
+            return super()._http_get(path)
 
 
 class Cluster:

@@ -13,21 +13,21 @@ from functools import cache
 from syncpoint.coordinator.events import (
     AbortRequested,
     Action,
-    Answered,
-    ClaimStands,
+    ClaimConflict,
     CommitRequested,
     Decided,
     Enlisted,
     Event,
     Finished,
     NotRecorded,
+    ProposalRejected,
     Published,
-    Refused,
     Resolved,
+    ResourceDecided,
     Voted,
 )
-from syncpoint.coordinator.model import ABORT, Claim, Ending, EndingKind, Verdict
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind, Claim, Verdict
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.protocol.values import (
     ABORTED,
     ID,
@@ -55,14 +55,14 @@ DEPTH = 8
 STATES_MAX = 2_000
 
 
-def _starts() -> list[Transaction]:
+def _starts() -> list[TransactionStateMachine]:
     return [
-        Transaction(ID),
-        Transaction(ID, claims=(KEY,)),
-        Transaction(ID, handed=True),
+        TransactionStateMachine(ID),
+        TransactionStateMachine(ID, claims=(KEY,)),
+        TransactionStateMachine(ID, votes_shared=True),
         preparing(A),  # which cannot commit in one phase
-        Transaction.in_doubt(ID, [A]),
-        Transaction.in_doubt(ID, []),
+        TransactionStateMachine.in_doubt(ID, [A]),
+        TransactionStateMachine.in_doubt(ID, []),
     ]
 
 
@@ -89,17 +89,17 @@ EVENTS: tuple[Event, ...] = (
     Decided(delegated(A), answer=Verdict.COMMIT),
     Decided(delegated(A), answer=Verdict.ABORT),
     Decided(delegated(A), answer=Verdict.DELEGATED),
-    Refused(),
-    ClaimStands(KEY, OTHER_ID),
-    ClaimStands(KEY, ID),
-    ClaimStands(START.claim, OTHER_ID),
-    ClaimStands(LOCK.claim),
-    ClaimStands(Claim("key", "never claimed"), OTHER_ID),
+    ProposalRejected(),
+    ClaimConflict(KEY, OTHER_ID),
+    ClaimConflict(KEY, ID),
+    ClaimConflict(START.claim, OTHER_ID),
+    ClaimConflict(LOCK.claim),
+    ClaimConflict(Claim("key", "never claimed"), OTHER_ID),
     NotRecorded("no room"),
-    *(Answered(verdict) for verdict in Verdict),
+    *(ResourceDecided(verdict) for verdict in Verdict),
     *(Resolved(verdict) for verdict in Verdict),
     *(Finished(each.id) for each in (A, B, K, STRANGER)),
-    Finished(A.id, Ending(EndingKind.HEURISTIC_ROLLBACK, "seen")),
+    Finished(A.id, BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "seen")),
 )
 
 
@@ -107,9 +107,9 @@ EVENTS: tuple[Event, ...] = (
 class Step:
     """One event in one state: what it was before, and what came of it."""
 
-    before: Transaction
+    before: TransactionStateMachine
     event: Event
-    after: Transaction
+    after: TransactionStateMachine
     actions: list[Action] | None  # None: refused
     error: BaseException | None = None
 
@@ -117,14 +117,14 @@ class Step:
         return f"{self.before!r} on {self.event!r} -> {self.after!r}: {self.actions or self.error}"
 
 
-def _copy(transaction: Transaction) -> Transaction:
-    twin = Transaction.__new__(Transaction)
+def _copy(transaction: TransactionStateMachine) -> TransactionStateMachine:
+    twin = TransactionStateMachine.__new__(TransactionStateMachine)
     for slot, value in state_of(transaction).items():
         setattr(twin, slot, value)
     return twin
 
 
-def _fingerprint(transaction: Transaction) -> str:
+def _fingerprint(transaction: TransactionStateMachine) -> str:
     """The state without what nothing depends on."""
     state = state_of(transaction)
     for told in ("reason", "retryable", "_heuristic", "_attachment"):
@@ -150,7 +150,7 @@ def _explore() -> Iterator[Step]:
         frontier = reached
 
 
-def _take(before: Transaction, event: Event) -> Step:
+def _take(before: TransactionStateMachine, event: Event) -> Step:
     after = _copy(before)
     try:
         return Step(before, event, after, after.step(event))

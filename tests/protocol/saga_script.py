@@ -33,51 +33,51 @@ import re
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
 from syncpoint.saga.dialogue import (
-    Abandoned,
-    Asked,
-    EventAsked,
-    Outcome,
-    Raised,
-    Returned,
-    SleepAsked,
-    StepAsked,
+    AbandonCommand,
+    EventCommand,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
+    SagaCommand,
+    StepCommand,
+    TimerCommand,
 )
 from syncpoint.saga.events import (
-    Append,
-    ChildNoted,
-    Closed,
-    Due,
-    EntryStands,
-    Event,
-    Gone,
-    NotNow,
-    Opened,
-    StepAnswered,
-    Turned,
+    ActivationCompleted,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    ChildReported,
+    EntryRecorded,
+    JournalLoaded,
+    JournalPurged,
+    SagaInput,
+    StepFenced,
+    TimerDue,
 )
 from syncpoint.saga.model import (
     CancelRequested,
-    Cause,
     ChildEnded,
     ChildLinked,
     ChildStart,
+    CompensationCause,
+    CompensationSkipped,
     DeclaredError,
-    Entry,
-    GivenUp,
+    EventSent,
+    JournalEntry,
     JournalEvent,
-    Kind,
-    Manner,
-    Operation,
-    Result,
-    Resumed,
-    Sent,
-    Skipped,
-    StepAnswer,
+    OperationKind,
+    SagaResumed,
+    StepAbandoned,
     StepFailure,
     StepId,
-    Token,
+    StepMode,
+    StepOutcome,
+    StepPolicy,
+    StepResult,
+    WriterToken,
 )
-from syncpoint.saga.protocol import Saga
+from syncpoint.saga.protocol import SagaStateMachine
 from tests.support.saga_telling import tell
 
 _COMMAND = re.compile(r"(?P<who>[a-z]*)> (?P<words>\S.*)")
@@ -90,9 +90,9 @@ class SagaScript:
     """Plays one transcript: `play` returns it with the answers the core gives today."""
 
     def __init__(self) -> None:
-        self._journal: list[Entry] = []
-        self._sagas: dict[str, Saga] = {}
-        self._appends: dict[str, Append] = {}
+        self._journal: list[JournalEntry] = []
+        self._sagas: dict[str, SagaStateMachine] = {}
+        self._appends: dict[str, AppendEntry] = {}
         self._drawn = 0
 
     def play(self, text: str) -> str:
@@ -116,119 +116,119 @@ class SagaScript:
             return [f"entry {len(self._journal) - 1} stands"]
         if verb == "open":
             timeout = float(rest.pop()) if rest else None
-            self._sagas[who] = Saga(_token(who), MemberId(who), BEGAN_MS, timeout)
+            self._sagas[who] = SagaStateMachine(_token(who), MemberId(who), BEGAN_MS, timeout)
         saga = self._sagas[who]
         try:
             actions = saga.step(self._event(who, verb, rest))
         except ProtocolError:
             return [f"ProtocolError: {verb} is refused while {saga.phase}"]
         for action in actions:
-            if isinstance(action, Append):
+            if isinstance(action, AppendEntry):
                 self._appends[who] = action
         return [str(saga.phase), *map(tell, actions)]
 
-    def _write(self, who: str) -> EntryStands:
+    def _write(self, who: str) -> EntryRecorded:
         """What stands where this owner appends, which is his entry if he comes first."""
         append = self._appends[who]
         if append.number == len(self._journal):
-            events = self._sagas[who].course.name_attempts(append.events, self._draw)
+            events = self._sagas[who].journal_state.assign_attempt_ids(append.events, self._draw)
             self._journal.append(self._entry(who, events))
-        return EntryStands(append.number, self._journal[append.number])
+        return EntryRecorded(append.number, self._journal[append.number])
 
-    def _entry(self, who: str, events: tuple[JournalEvent, ...]) -> Entry:
-        return Entry(_token(who), BEGAN_MS, events)
+    def _entry(self, who: str, events: tuple[JournalEvent, ...]) -> JournalEntry:
+        return JournalEntry(_token(who), BEGAN_MS, events)
 
     def _draw(self) -> TransactionId:
         self._drawn += 1
         return TransactionId(f"0199f3c2-7a10-7cc2-98a4-{self._drawn:012x}")
 
-    def _event(self, who: str, verb: str, rest: list[str]) -> Event:
+    def _event(self, who: str, verb: str, rest: list[str]) -> SagaInput:
         match verb, rest:
             case "open", []:
-                return Opened(tuple(self._journal))
+                return JournalLoaded(tuple(self._journal))
             case "stands", []:
                 return self._write(who)
             case "finds", []:
                 number = self._sagas[who].next_entry
-                return EntryStands(number, self._journal[number])
+                return EntryRecorded(number, self._journal[number])
             case "answer", [*undo, step, how, what] if how in _ANSWERS:
                 return _answered(undo, step, _ANSWERS[how](what))
             case "answer", [*undo, step, "raises", what, "outage" | "final" as how]:
                 failure, is_final = StepFailure(what, ""), how == "final"
                 return _answered(undo, step, failure, counts=is_final, is_final=is_final)
             case "answer", [*undo, step, "stops"]:
-                return _answered(undo, step, GivenUp())
+                return _answered(undo, step, StepAbandoned())
             case "answer", [*undo, step, "not", "now"]:
-                return NotNow(StepId(step), _operation(undo))
+                return CallDeferred(StepId(step), _operation(undo))
             case "closed", [*undo, step, what]:
                 result = None if what == "never" else what.encode()
-                return Closed(StepId(step), _operation(undo), result, BEGAN_MS)
+                return StepFenced(StepId(step), _operation(undo), result, BEGAN_MS)
             case "child", [step, child, "starts", *when]:
                 start = ChildStart(" ".join(when) or "direct")
-                return ChildNoted(ChildLinked(StepId(step), child, RunId(""), "", start))
+                return ChildReported(ChildLinked(StepId(step), child, RunId(""), "", start))
             case "child", [step, child, "ends"]:
-                return ChildNoted(ChildEnded(StepId(step), child))
+                return ChildReported(ChildEnded(StepId(step), child))
             case "due", [sleep]:
-                return Due(StepId(sleep), BEGAN_MS)
+                return TimerDue(StepId(sleep), BEGAN_MS)
             case "gone", []:
-                return Gone()
+                return JournalPurged()
         asked, outcome = _turn(verb, rest)
-        return Turned(asked, outcome)
+        return ActivationCompleted(asked, outcome)
 
 
 _ANSWERS = {
-    "returns": lambda what: Result(what.encode()),
+    "returns": lambda what: StepResult(what.encode()),
     "declares": lambda what: DeclaredError(what.encode()),
     "raises": lambda what: StepFailure(what, ""),
 }
 
 
-def _answered(undo: list[str], step: str, answer: StepAnswer, **how: bool) -> StepAnswered:
-    return StepAnswered(StepId(step), _operation(undo), answer, BEGAN_MS, **how)
+def _answered(undo: list[str], step: str, answer: StepOutcome, **how: bool) -> CallCompleted:
+    return CallCompleted(StepId(step), _operation(undo), answer, BEGAN_MS, **how)
 
 
-def _operation(undo: list[str]) -> Operation:
-    return Operation.COMPENSATION if undo else Operation.STEP
+def _operation(undo: list[str]) -> OperationKind:
+    return OperationKind.COMPENSATION if undo else OperationKind.STEP
 
 
-def _token(who: str) -> Token:
-    return Token(who.encode().hex().rjust(16, "0"))
+def _token(who: str) -> WriterToken:
+    return WriterToken(who.encode().hex().rjust(16, "0"))
 
 
 def _said(who: str, verb: str, rest: list[str]) -> JournalEvent:
     if verb == "skip":
-        return Skipped(StepId(rest[0]), who, " ".join(rest[1:]))
+        return CompensationSkipped(StepId(rest[0]), who, " ".join(rest[1:]))
     if verb == "send":
         name, key, value = rest
-        return Sent(name, key, value.encode(), who)
+        return EventSent(name, key, value.encode(), who)
     reason = " ".join(rest)
-    return CancelRequested(who, reason) if verb == "cancel" else Resumed(who, reason)
+    return CancelRequested(who, reason) if verb == "cancel" else SagaResumed(who, reason)
 
 
-def _turn(verb: str, rest: list[str]) -> tuple[tuple[Asked, ...], Outcome | None]:
+def _turn(verb: str, rest: list[str]) -> tuple[tuple[SagaCommand, ...], FunctionOutcome | None]:
     match verb, rest:
         case "asks", steps:
             return tuple(_asked(each) for each in steps if each != "nothing"), None
         case "sleeps", [name, seconds]:
-            return (SleepAsked(StepId(name), float(seconds)),), None
+            return (TimerCommand(StepId(name), float(seconds)),), None
         case "awaits", [key, name]:
-            return (EventAsked(StepId(key), name),), None
+            return (EventCommand(StepId(key), name),), None
         case "abandons", names:
-            return tuple(Abandoned(StepId(name)) for name in names), None
+            return tuple(AbandonCommand(StepId(name)) for name in names), None
         case "returns", [value]:
-            return (), Returned(value.encode())
+            return (), FunctionReturned(value.encode())
         case "raises", [error]:
-            return (), Raised(Cause(error, ""))
+            return (), FunctionRaised(CompensationCause(error, ""))
     raise AssertionError(f"unknown command: {verb} {' '.join(rest)}")
 
 
-def _asked(text: str) -> StepAsked:
+def _asked(text: str) -> StepCommand:
     name, *words = text.split("/")
-    manner = next((Manner(word) for word in words if word in set(Manner)), Manner.PLAIN)
-    kind = Kind(
+    manner = next((StepMode(word) for word in words if word in set(StepMode)), StepMode.PLAIN)
+    kind = StepPolicy(
         manner,
         **{flag: flag in words for flag in FLAGS},
         attempts=2 if "twice" in words else 1,
         compensation_attempts=2 if "parks-after-2" in words else 0,
     )
-    return StepAsked(StepId(name), name, b"", kind)
+    return StepCommand(StepId(name), name, b"", kind)

@@ -39,32 +39,32 @@ import re
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Answered,
-    ClaimStands,
+    ClaimConflict,
     CommitRequested,
     Decided,
     Enlisted,
     Event,
     Finished,
     NotRecorded,
+    ProposalRejected,
     Published,
-    Refused,
     Resolved,
+    ResourceDecided,
     Voted,
 )
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Claim,
     Decision,
-    Ending,
-    EndingKind,
     Verdict,
     Vote,
     VoteKind,
 )
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.protocol.values import ID, OTHER_ID, branch, describe, lock, start
 
 _COMMAND = re.compile(r"(?P<who>[a-z]*)> (?P<words>\S.*)")
@@ -75,7 +75,7 @@ class Script:
     """Plays one transcript: `play` returns it with the answers the core gives today."""
 
     def __init__(self) -> None:
-        self._transactions: dict[str, Transaction] = {}
+        self._transactions: dict[str, TransactionStateMachine] = {}
         self._names: dict[BranchId, str] = {}
 
     def play(self, text: str) -> str:
@@ -94,7 +94,7 @@ class Script:
         if verb in ("begin", "recover"):
             self._transactions[who] = self._begin(verb, rest)
             return [str(self._transactions[who].phase)]
-        transaction = self._transactions.setdefault(who, Transaction(ID))
+        transaction = self._transactions.setdefault(who, TransactionStateMachine(ID))
         event = self._event(verb, rest)
         try:
             actions = transaction.step(event)
@@ -106,15 +106,15 @@ class Script:
         head = ", ".join(told) + (f" ({transaction.reason})" if transaction.reason else "")
         return [head, *sorted(describe(action, self._names) for action in actions)]
 
-    def _begin(self, verb: str, rest: list[str]) -> Transaction:
+    def _begin(self, verb: str, rest: list[str]) -> TransactionStateMachine:
         if verb == "recover":
             found = [branch(name) for name in rest]
             self._names |= {each.id: each.participant for each in found}
-            return Transaction.in_doubt(ID, found)
+            return TransactionStateMachine.in_doubt(ID, found)
         claims: tuple[Claim, ...] = ()
         if "claiming" in rest:
             claims = (Claim("key", rest[rest.index("claiming") + 1]),)
-        return Transaction(ID, claims=claims, handed="handed" in rest)
+        return TransactionStateMachine(ID, claims=claims, votes_shared="handed" in rest)
 
     def _event(self, verb: str, rest: list[str]) -> Event:
         match verb, rest:
@@ -139,23 +139,25 @@ class Script:
             case "stands", [verdict, *more]:
                 return self._stands(Verdict(verdict), more)
             case "refused", []:
-                return Refused()
+                return ProposalRejected()
             case "held", [key]:
-                return ClaimStands(Claim("key", key), OTHER_ID)
+                return ClaimConflict(Claim("key", key), OTHER_ID)
             case "started", [saga]:
-                return ClaimStands(start(saga).claim, OTHER_ID)
+                return ClaimConflict(start(saga).claim, OTHER_ID)
             case "lost", [name]:
-                return ClaimStands(lock(name).claim)
+                return ClaimConflict(lock(name).claim)
             case "full", []:
                 return NotRecorded("the disk is full")
             case "answer", [verdict, *reason]:
-                return Answered(Verdict(verdict), " ".join(reason))
+                return ResourceDecided(Verdict(verdict), " ".join(reason))
             case "resolved", [verdict]:
                 return Resolved(Verdict(verdict))
             case "finished", [name]:
                 return Finished(branch(name).id, FINISHED)
             case "finished", [name, kind, *evidence]:
-                ending = Ending(EndingKind(kind.replace("-", " ")), " ".join(evidence))
+                ending = BranchOutcome(
+                    BranchOutcomeKind(kind.replace("-", " ")), " ".join(evidence)
+                )
                 return Finished(branch(name).id, ending)
         raise AssertionError(f"unknown command: {verb} {' '.join(rest)}")
 

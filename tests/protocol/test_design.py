@@ -7,7 +7,6 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Answered,
     AskLastResource,
     Commit,
     CommitOnePhase,
@@ -20,11 +19,12 @@ from syncpoint.coordinator.events import (
     Published,
     RecordAnswer,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
 from syncpoint.coordinator.model import ABORT, Branch, Claim, Outcome, Verdict, Vote, VoteKind
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.protocol.values import (
     ID,
     OTHER_ID,
@@ -75,20 +75,20 @@ def test_the_answer_stands_before_others_are_touched() -> None:
     """The answer is written beside the record before any other branch is touched."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
-    assert transaction.step(Answered(Verdict.COMMIT)) == [RecordAnswer(Verdict.COMMIT)]
+    assert transaction.step(ResourceDecided(Verdict.COMMIT)) == [RecordAnswer(Verdict.COMMIT)]
     assert transaction.step(Resolved(Verdict.COMMIT)) == [Commit(A)]
 
 
 def test_the_answer_that_stands_counts() -> None:
     """The first answer stands: everybody obeys what the log returns, not what they heard."""
     transaction = proposed(A, K)
-    steps(transaction, Decided(delegated(A)), Answered(Verdict.ABORT))
+    steps(transaction, Decided(delegated(A)), ResourceDecided(Verdict.ABORT))
     assert transaction.step(Resolved(Verdict.COMMIT)) == [Commit(A)]
 
 
 def test_a_stranger_asks_the_last_resource_for_abort() -> None:
     """Once delegated stands everybody asks; only who proposed it asks for commit."""
-    recovery = Transaction.in_doubt(ID, [A])
+    recovery = TransactionStateMachine.in_doubt(ID, [A])
     steps(recovery, AbortRequested())
     assert recovery.step(Decided(delegated(A))) == [AskLastResource(K, commit=False)]
 
@@ -96,7 +96,9 @@ def test_a_stranger_asks_the_last_resource_for_abort() -> None:
 def test_a_last_resource_that_answered_is_not_rolled_back() -> None:
     """Where the answer would be erased, an id is not ended again: it has ended by its answer."""
     transaction = proposed(A, K)
-    steps(transaction, Decided(delegated(A)), Answered(Verdict.ABORT, "fenced", retryable=True))
+    steps(
+        transaction, Decided(delegated(A)), ResourceDecided(Verdict.ABORT, "fenced", retryable=True)
+    )
     assert transaction.step(Resolved(Verdict.ABORT)) == [Rollback(A)]
     assert (transaction.reason, transaction.retryable) == ("fenced", True)
 
@@ -105,7 +107,7 @@ def test_a_late_vote_of_the_last_resource_changes_nothing() -> None:
     """What may commit is never touched: the last resource's own commit was the decision."""
     transaction = preparing(A, K, handed=True)
     steps(transaction, Voted(A.id, PREPARED), AbortRequested(), Decided(delegated(A)))
-    steps(transaction, Answered(Verdict.COMMIT), Resolved(Verdict.COMMIT))
+    steps(transaction, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT))
     assert transaction.step(Voted(K.id, PREPARED)) == []
 
 
@@ -119,28 +121,52 @@ def test_a_read_only_branch_ends_after_the_decision() -> None:
 
 def test_one_phase() -> None:
     """One phase for a single local branch that is not prepared, when the id never left."""
-    transaction = Transaction(ID)
+    transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, one_phase=True))
     assert transaction.step(CommitRequested()) == [CommitOnePhase(A)]
     with pytest.raises(ProtocolError):
         transaction.step(Published())
-    assert transaction.step(Answered(Verdict.COMMIT)) == []
+    assert transaction.step(ResourceDecided(Verdict.COMMIT)) == []
     assert (transaction.phase, transaction.outcome) == (Phase.ENDED, Outcome.COMMITTED)
 
 
 @pytest.mark.parametrize(
     ("transaction", "before", "request_"),
     [
-        (Transaction(ID), [Enlisted(A, one_phase=True), Published()], CommitRequested()),
-        (Transaction(ID), [Published(), Enlisted(A, one_phase=True)], CommitRequested()),
-        (Transaction(ID, private=False), [Enlisted(A, one_phase=True)], CommitRequested()),
-        (Transaction(ID, claims=(KEY,)), [Enlisted(A, one_phase=True)], CommitRequested()),
-        (Transaction(ID, handed=True), [Enlisted(A, one_phase=True)], CommitRequested()),
-        (Transaction(ID), [Enlisted(A, one_phase=True)], CommitRequested(b"result")),
-        (Transaction(ID), [Enlisted(A, one_phase=True)], CommitRequested(sagas=(start("7"),))),
-        (Transaction(ID), [Enlisted(A)], CommitRequested()),
         (
-            Transaction(ID),
+            TransactionStateMachine(ID),
+            [Enlisted(A, one_phase=True), Published()],
+            CommitRequested(),
+        ),
+        (
+            TransactionStateMachine(ID),
+            [Published(), Enlisted(A, one_phase=True)],
+            CommitRequested(),
+        ),
+        (
+            TransactionStateMachine(ID, private=False),
+            [Enlisted(A, one_phase=True)],
+            CommitRequested(),
+        ),
+        (
+            TransactionStateMachine(ID, claims=(KEY,)),
+            [Enlisted(A, one_phase=True)],
+            CommitRequested(),
+        ),
+        (
+            TransactionStateMachine(ID, votes_shared=True),
+            [Enlisted(A, one_phase=True)],
+            CommitRequested(),
+        ),
+        (TransactionStateMachine(ID), [Enlisted(A, one_phase=True)], CommitRequested(b"result")),
+        (
+            TransactionStateMachine(ID),
+            [Enlisted(A, one_phase=True)],
+            CommitRequested(sagas=(start("7"),)),
+        ),
+        (TransactionStateMachine(ID), [Enlisted(A)], CommitRequested()),
+        (
+            TransactionStateMachine(ID),
             [Enlisted(A, one_phase=True), Enlisted(B, one_phase=True)],
             CommitRequested(),
         ),
@@ -158,7 +184,7 @@ def test_one_phase() -> None:
     ],
 )
 def test_in_every_other_case_the_commit_is_recorded(
-    transaction: Transaction, before: list[Event], request_: CommitRequested
+    transaction: TransactionStateMachine, before: list[Event], request_: CommitRequested
 ) -> None:
     """No header sent, nothing published, no idempotency key, no saga step, not Kafka."""
     steps(transaction, *before)
@@ -168,12 +194,12 @@ def test_in_every_other_case_the_commit_is_recorded(
 def test_a_remote_branch_is_no_one_phase_branch() -> None:
     """A sole writing branch that is remote is prepared already."""
     with pytest.raises(ProtocolError):
-        Transaction(ID).step(Enlisted(A, PREPARED, one_phase=True))
+        TransactionStateMachine(ID).step(Enlisted(A, PREPARED, one_phase=True))
 
 
 def test_there_is_at_most_one_last_resource() -> None:
     """Its own commit is the decision, and there is one decision."""
-    transaction = Transaction(ID)
+    transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(K, last_resource=True))
     with pytest.raises(ProtocolError):
         transaction.step(Enlisted(branch("L"), last_resource=True))
@@ -182,12 +208,12 @@ def test_there_is_at_most_one_last_resource() -> None:
 def test_kafka_never_commits_in_one_phase() -> None:
     """Kafka never commits in one phase."""
     with pytest.raises(ProtocolError):
-        Transaction(ID).step(Enlisted(K, one_phase=True, last_resource=True))
+        TransactionStateMachine(ID).step(Enlisted(K, one_phase=True, last_resource=True))
 
 
 def test_a_commit_covers_exactly_what_it_names() -> None:
     """A prepared branch of a committed transaction that the record does not name is rolled back."""
-    sweep = Transaction.in_doubt(ID, [B])
+    sweep = TransactionStateMachine.in_doubt(ID, [B])
     steps(sweep, AbortRequested())
     assert kinds(sweep.step(Decided(commit(A), frozenset({A.id})))) == ["Rollback B"]
 
@@ -204,6 +230,6 @@ def test_a_branch_of_another_transaction_is_refused() -> None:
     """I8: never touch a branch that is not ours."""
     stranger = branch("A", transaction=OTHER_ID)
     with pytest.raises(ProtocolError):
-        Transaction(ID).step(Enlisted(stranger))
+        TransactionStateMachine(ID).step(Enlisted(stranger))
     with pytest.raises(ProtocolError):
-        Transaction.in_doubt(ID, [stranger])
+        TransactionStateMachine.in_doubt(ID, [stranger])

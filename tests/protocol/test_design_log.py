@@ -7,8 +7,7 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Answered,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitRequested,
     Decide,
@@ -17,14 +16,23 @@ from syncpoint.coordinator.events import (
     Event,
     Finished,
     Forget,
-    Refused,
-    Report,
+    ProposalRejected,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
-from syncpoint.coordinator.model import ABORT, Claim, Decision, Ending, EndingKind, Outcome, Verdict
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.model import (
+    ABORT,
+    BranchOutcome,
+    BranchOutcomeKind,
+    Claim,
+    Decision,
+    Outcome,
+    Verdict,
+)
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.protocol.values import (
     ID,
     OTHER_ID,
@@ -46,7 +54,7 @@ KEY = Claim("key", "order-7")
 
 def test_absent_is_not_permission() -> None:
     """Recovery must record abort, then obey whatever stands."""
-    recovery = Transaction.in_doubt(ID, [A])
+    recovery = TransactionStateMachine.in_doubt(ID, [A])
     with pytest.raises(ProtocolError):
         recovery.step(Finished(A.id))
     assert recovery.step(AbortRequested()) == [Decide(ABORT)]
@@ -55,9 +63,9 @@ def test_absent_is_not_permission() -> None:
 
 def test_refused_is_not_abort() -> None:
     """Everybody else says unknown and touches nothing."""
-    for transaction in (proposed(A), Transaction.in_doubt(ID, [A])):
+    for transaction in (proposed(A), TransactionStateMachine.in_doubt(ID, [A])):
         steps(transaction, AbortRequested())
-        assert transaction.step(Refused()) == []
+        assert transaction.step(ProposalRejected()) == []
         assert (transaction.phase, transaction.outcome) == (Phase.UNKNOWN, Outcome.UNKNOWN)
 
 
@@ -65,7 +73,7 @@ def test_handed_votes_make_refused_unknown() -> None:
     """Only who never proposed commit and never handed the votes on says aborted."""
     transaction = preparing(A, handed=True)
     assert transaction.step(AbortRequested()) == [Decide(ABORT)]
-    assert transaction.step(Refused()) == []
+    assert transaction.step(ProposalRejected()) == []
     assert transaction.outcome is Outcome.UNKNOWN
 
 
@@ -73,7 +81,7 @@ def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
     """What may be prepared is left alone; what wrote nothing has no reason to stay open."""
     transaction = preparing(A, B)
     steps(transaction, Voted(A.id, PREPARED), Voted(B.id, READ_ONLY))
-    assert transaction.step(Refused()) == [Rollback(B)]
+    assert transaction.step(ProposalRejected()) == [Rollback(B)]
     assert transaction.step(Finished(B.id)) == []
     assert transaction.phase is Phase.UNKNOWN
     assert kinds(transaction.step(Decided(commit(A)))) == ["Commit A"]
@@ -81,16 +89,16 @@ def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
 
 def test_an_unknown_outcome_touches_nothing_of_handed_branches() -> None:
     """Everybody else says unknown and touches nothing: another daemon may be committing them."""
-    transaction = Transaction(ID, handed=True)
+    transaction = TransactionStateMachine(ID, votes_shared=True)
     steps(transaction, Enlisted(A, PREPARED), Enlisted(B, READ_ONLY), CommitRequested())
-    assert transaction.step(Refused()) == []
+    assert transaction.step(ProposalRejected()) == []
 
 
 def test_an_unknown_outcome_touches_nothing_that_recovery_found() -> None:
     """Who recovers has prepared nothing itself: somebody else may be committing it."""
-    transaction = Transaction.in_doubt(ID, [A])
+    transaction = TransactionStateMachine.in_doubt(ID, [A])
     steps(transaction, AbortRequested(), Voted(A.id, READ_ONLY))
-    assert transaction.step(Refused()) == []
+    assert transaction.step(ProposalRejected()) == []
 
 
 def test_an_abort_needs_no_record() -> None:
@@ -111,32 +119,32 @@ def test_an_unrecorded_abort_is_not_followed_by_a_commit() -> None:
 
 def test_an_abort_under_a_key_is_recorded() -> None:
     """The next attempt starts only when the former's abort stands recorded."""
-    transaction = Transaction(ID, claims=(KEY,))
+    transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A))
     assert Decide(ABORT) in transaction.step(AbortRequested())
 
 
 def test_a_claim_that_stands_refuses_the_commit() -> None:
     """A proposal is refused when a claim stands; it is not thereby aborted."""
-    transaction = Transaction(ID, claims=(KEY,))
+    transaction = TransactionStateMachine(ID, claims=(KEY,))
     assert steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED)) == [
         Decide(commit(A), (KEY,))
     ]
-    assert transaction.step(ClaimStands(KEY, OTHER_ID)) == [Decide(ABORT)]
+    assert transaction.step(ClaimConflict(KEY, OTHER_ID)) == [Decide(ABORT)]
     assert transaction.outcome is None
 
 
 def test_ones_own_claim_is_not_somebody_elses() -> None:
     """A claim that names us says that we committed: abort is not proposed on top of that."""
-    transaction = Transaction(ID, claims=(KEY,))
+    transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED))
     with pytest.raises(ProtocolError):
-        transaction.step(ClaimStands(KEY, ID))
+        transaction.step(ClaimConflict(KEY, ID))
 
 
 def test_an_attachment_is_decided_with_the_outcome() -> None:
     """An attachment is a few bytes that must be decided together with the outcome."""
-    transaction = Transaction(ID)
+    transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, one_phase=True), CommitRequested(b"result"))
     assert transaction.step(Voted(A.id, PREPARED)) == [Decide(commit(A), (), b"result")]
 
@@ -167,7 +175,7 @@ def test_the_end_waits_for_the_second_rollback() -> None:
 
 def test_a_branch_seen_prepared_is_ended_though_marked() -> None:
     """I7: no orphan branch, also after its database came back from a backup."""
-    recovery = Transaction.in_doubt(ID, [A])
+    recovery = TransactionStateMachine.in_doubt(ID, [A])
     steps(recovery, AbortRequested())
     assert recovery.step(Decided(commit(A), frozenset({A.id}))) == [Commit(A)]
 
@@ -184,8 +192,8 @@ def test_a_heuristic_ending_never_counts_as_acknowledged() -> None:
     """What cannot end safely is shown to a person with the evidence."""
     transaction = proposed(A)
     steps(transaction, Decided(commit(A)))
-    ending = Ending(EndingKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
-    assert transaction.step(Finished(A.id, ending)) == [Report(A, ending)]
+    ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
+    assert transaction.step(Finished(A.id, ending)) == [ReportHeuristic(A, ending)]
     assert transaction.heuristic == ((A, ending),)
     assert (transaction.phase, transaction.outcome) == (Phase.ENDED, Outcome.COMMITTED)
 
@@ -205,13 +213,13 @@ def test_a_commit_has_no_reason_to_give() -> None:
     assert (transaction.reason, transaction.retryable) == ("", False)
 
 
-@pytest.mark.parametrize("verdict_of", [Answered, Resolved])
+@pytest.mark.parametrize("verdict_of", [ResourceDecided, Resolved])
 def test_a_last_resource_answers_commit_or_abort(verdict_of: type) -> None:
     """The register holds one of three values, an answer one of two."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
     if verdict_of is Resolved:
-        steps(transaction, Answered(Verdict.COMMIT))
+        steps(transaction, ResourceDecided(Verdict.COMMIT))
     with pytest.raises(ProtocolError):
         transaction.step(verdict_of(Verdict.DELEGATED))
 
@@ -221,16 +229,21 @@ def test_an_answer_beside_the_record_is_taken_at_once() -> None:
     transaction = proposed(A, K)
     steps(transaction, AbortRequested(), Decided(delegated(A)))
     assert transaction.step(Decided(delegated(A), answer=Verdict.COMMIT)) == [Commit(A)]
-    assert transaction.step(Answered(Verdict.COMMIT)) == []
+    assert transaction.step(ResourceDecided(Verdict.COMMIT)) == []
 
 
 def test_an_answer_that_contradicts_the_outcome_is_refused() -> None:
     """I3: the register changes once, and its answer once."""
     transaction = proposed(A, K)
-    steps(transaction, Decided(delegated(A)), Answered(Verdict.COMMIT), Resolved(Verdict.COMMIT))
+    steps(
+        transaction,
+        Decided(delegated(A)),
+        ResourceDecided(Verdict.COMMIT),
+        Resolved(Verdict.COMMIT),
+    )
     contradictions: list[Event] = [
         Decided(delegated(A), answer=Verdict.ABORT),
-        Answered(Verdict.ABORT),
+        ResourceDecided(Verdict.ABORT),
         Resolved(Verdict.ABORT),
         Decided(Decision(Verdict.COMMIT, (A,))),
     ]

@@ -21,7 +21,7 @@ from syncpoint.coordinator.events import (
     Voted,
 )
 from syncpoint.coordinator.model import ABORT, Outcome
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.protocol.values import (
     ABORTED,
     ID,
@@ -49,7 +49,7 @@ def test_stability() -> None:
 
 def test_consistency() -> None:
     """It is impossible for one RM to be in the committed state and another in the aborted state."""
-    original, recovery = proposed(A, B), Transaction.in_doubt(ID, [A, B])
+    original, recovery = proposed(A, B), TransactionStateMachine.in_doubt(ID, [A, B])
     steps(recovery, AbortRequested())
     assert kinds(original.step(Decided(commit(A, B)))) == ["Commit A", "Commit B"]
     assert kinds(recovery.step(Decided(commit(A, B)))) == ["Commit A", "Commit B"]
@@ -75,7 +75,7 @@ def test_commit_needs_all() -> None:
 
 def test_the_tm_asks_all_the_others() -> None:
     """The TM sends a Prepare message to every RM; they are sent in parallel."""
-    transaction = Transaction(ID)
+    transaction = TransactionStateMachine(ID)
     assert steps(transaction, Enlisted(A), Enlisted(B), CommitRequested()) == [
         Prepare(A),
         Prepare(B),
@@ -91,7 +91,7 @@ def test_the_tm_may_abort_before_it_commits() -> None:
 
 def test_an_rm_may_vote_unasked() -> None:
     """An RM may enter the prepared state and send its Prepared message before it is asked to."""
-    transaction = Transaction(ID)
+    transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, PREPARED), Enlisted(B, PREPARED))
     assert transaction.step(CommitRequested()) == [Decide(commit(A, B))]
 
@@ -119,7 +119,11 @@ def test_the_decision_is_what_the_log_chose() -> None:
 
 def test_several_leaders_are_safe() -> None:
     """Several processes may believe to be the leader; safety never rests on there being one."""
-    leaders = [proposed(A, B), Transaction.in_doubt(ID, [A]), Transaction.in_doubt(ID, [B])]
+    leaders = [
+        proposed(A, B),
+        TransactionStateMachine.in_doubt(ID, [A]),
+        TransactionStateMachine.in_doubt(ID, [B]),
+    ]
     for recovering in leaders[1:]:
         assert recovering.step(AbortRequested()) == [Decide(ABORT)]
     for leader in leaders:
@@ -129,7 +133,7 @@ def test_several_leaders_are_safe() -> None:
 
 def test_a_new_leader_proposes_abort() -> None:
     """A leader that does not know what was chosen proposes aborted, and learns what stands."""
-    recovery = Transaction.in_doubt(ID, [A])
+    recovery = TransactionStateMachine.in_doubt(ID, [A])
     assert recovery.step(AbortRequested()) == [Decide(ABORT)]
     assert recovery.outcome is None
     assert kinds(recovery.step(Decided(commit(A, B)))) == ["Commit A", "Commit B"]

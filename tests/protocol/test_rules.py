@@ -14,7 +14,6 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     Action,
-    Answered,
     AskLastResource,
     Commit,
     CommitOnePhase,
@@ -26,13 +25,14 @@ from syncpoint.coordinator.events import (
     Forget,
     Prepare,
     RecordAnswer,
-    Report,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
 from syncpoint.coordinator.model import Outcome, Verdict
-from syncpoint.coordinator.protocol import RULES, Phase, Transaction
+from syncpoint.coordinator.protocol import RULES, Phase, TransactionStateMachine
 from tests.protocol.explore import Step, steps
 from tests.protocol.values import (
     ID,
@@ -131,7 +131,7 @@ def test_a_named_branch_is_never_rolled_back_after_its_commit() -> None:
         for step in steps()
         if step.after.outcome is Outcome.COMMITTED
         for action in step.actions or ()
-        if isinstance(action, Rollback) and action.branch.id in step.after._named
+        if isinstance(action, Rollback) and action.branch.id in step.after._committed_ids
     )
     assert not failing(wrong)
 
@@ -155,7 +155,7 @@ def test_an_unknown_outcome_touches_nothing_that_may_be_prepared() -> None:
         if not (
             isinstance(action, Rollback)
             and step.after._votes.get(action.branch.id) == READ_ONLY
-            and not step.after._handed
+            and not step.after._votes_shared
         )
     )
     assert not failing(wrong)
@@ -167,9 +167,9 @@ def test_an_unknown_outcome_touches_nothing_that_may_be_prepared() -> None:
         (Prepare, {CommitRequested}, {Phase.PREPARING}),
         (CommitOnePhase, {CommitRequested}, {Phase.ONE_PHASE}),
         (AskLastResource, {Decided}, {Phase.DELEGATED}),
-        (RecordAnswer, {Answered}, {Phase.ANSWERED}),
+        (RecordAnswer, {ResourceDecided}, {Phase.ANSWERED}),
         (Forget, {Finished}, {Phase.COMMITTING, Phase.ENDED}),
-        (Report, {Finished}, {Phase.COMMITTING, Phase.ROLLING_BACK, Phase.ENDED}),
+        (ReportHeuristic, {Finished}, {Phase.COMMITTING, Phase.ROLLING_BACK, Phase.ENDED}),
     ],
 )
 def test_an_action_has_one_origin(
@@ -226,10 +226,10 @@ def test_ended_means_decided_and_nothing_left() -> None:
     wrong = (
         step
         for step in steps()
-        if (step.after.phase is Phase.ENDED) and (not step.after.decided or step.after._unended)
+        if (step.after.phase is Phase.ENDED) and (not step.after.decided or step.after._unfinished)
     )
     assert not failing(wrong)
 
 
 def test_what_is_shown_fits_a_log_line() -> None:
-    assert repr(Transaction(ID)) == f"<Transaction {ID} active 0/0 voted, 0 to end>"
+    assert repr(TransactionStateMachine(ID)) == f"<Transaction {ID} active 0/0 voted, 0 to end>"

@@ -11,42 +11,49 @@ import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.saga.events import (
-    ChildNoted,
-    Closed,
-    Due,
-    EntryStands,
-    Event,
-    Gone,
+    ActivationCompleted,
+    ActivationFailed,
+    CallCompleted,
+    CallDeferred,
+    ChildReported,
+    EntryRecorded,
+    JournalLoaded,
+    JournalPurged,
     MarkerNeeded,
-    NotNow,
-    Opened,
-    StepAnswered,
-    Turned,
-    Unfit,
+    SagaInput,
+    StepFenced,
+    TimerDue,
 )
-from syncpoint.saga.model import ChildEnded, Entry, GivenUp, Operation, StepId, Token
-from syncpoint.saga.protocol import RULES, Phase, Saga
+from syncpoint.saga.model import (
+    ChildEnded,
+    JournalEntry,
+    OperationKind,
+    StepAbandoned,
+    StepId,
+    WriterToken,
+)
+from syncpoint.saga.protocol import RULES, SagaPhase, SagaStateMachine
 from tests.protocol.saga_script import SagaScript
 
 STEP = StepId("nobody")
-EVENTS: tuple[Event, ...] = (
-    Opened(),
-    Turned(),
-    Unfit("no such step"),
-    StepAnswered(STEP, Operation.STEP, GivenUp(), 1),
-    NotNow(STEP, Operation.STEP),
-    Closed(STEP, Operation.STEP, None, 1),
-    Due(STEP, 1),
-    EntryStands(99, Entry(Token("ab" * 8), 1, ())),
-    Gone(),
+EVENTS: tuple[SagaInput, ...] = (
+    JournalLoaded(),
+    ActivationCompleted(),
+    ActivationFailed("no such step"),
+    CallCompleted(STEP, OperationKind.STEP, StepAbandoned(), 1),
+    CallDeferred(STEP, OperationKind.STEP),
+    StepFenced(STEP, OperationKind.STEP, None, 1),
+    TimerDue(STEP, 1),
+    EntryRecorded(99, JournalEntry(WriterToken("ab" * 8), 1, ())),
+    JournalPurged(),
     MarkerNeeded(),
-    ChildNoted(ChildEnded(STEP, "child")),
+    ChildReported(ChildEnded(STEP, "child")),
 )
 
 
-def _sagas() -> dict[Phase, Saga]:
+def _sagas() -> dict[SagaPhase, SagaStateMachine]:
     """One saga in each phase, as the stories leave them."""
-    found: dict[Phase, Saga] = {}
+    found: dict[SagaPhase, SagaStateMachine] = {}
 
     class Collecting(SagaScript):
         def _perform(self, who: str, words: str) -> list[str]:
@@ -76,16 +83,18 @@ def _state(value: Any) -> Any:
 
 
 def test_every_event_is_tried() -> None:
-    assert {type(event) for event in EVENTS} == set(get_args(Event))
+    assert {type(event) for event in EVENTS} == set(get_args(SagaInput))
 
 
 @pytest.fixture(scope="module")
-def sagas() -> dict[Phase, Saga]:
-    return {Phase.NEW: Saga(Token("ab" * 8), "member", 1), **_sagas()}  # type: ignore[arg-type]
+def sagas() -> dict[SagaPhase, SagaStateMachine]:
+    return {SagaPhase.NEW: SagaStateMachine(WriterToken("ab" * 8), "member", 1), **_sagas()}  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("phase", Phase)
-def test_a_pair_is_in_the_table_or_is_refused(sagas: dict[Phase, Saga], phase: Phase) -> None:
+@pytest.mark.parametrize("phase", SagaPhase)
+def test_a_pair_is_in_the_table_or_is_refused(
+    sagas: dict[SagaPhase, SagaStateMachine], phase: SagaPhase
+) -> None:
     saga = sagas[phase]
     refused = 0
     for event in EVENTS:
@@ -99,11 +108,15 @@ def test_a_pair_is_in_the_table_or_is_refused(sagas: dict[Phase, Saga], phase: P
     assert refused
 
 
-@pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.BACKWARD])
-def test_an_answer_that_nobody_asked_for_is_refused(sagas: dict[Phase, Saga], phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [SagaPhase.FORWARD, SagaPhase.BACKWARD])
+def test_an_answer_that_nobody_asked_for_is_refused(
+    sagas: dict[SagaPhase, SagaStateMachine], phase: SagaPhase
+) -> None:
     saga = sagas[phase]
     for event in EVENTS:
-        if isinstance(event, StepAnswered | NotNow | Closed | ChildNoted | EntryStands):
+        if isinstance(
+            event, CallCompleted | CallDeferred | StepFenced | ChildReported | EntryRecorded
+        ):
             before = _state(saga)
             with pytest.raises(ProtocolError):
                 saga.step(event)

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from syncpoint.saga import protocol
-from syncpoint.saga.course import Course
-from syncpoint.saga.protocol import Saga
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.protocol import SagaStateMachine
 from tests.protocol.saga_script import SagaScript
 from tests.saga_simulation.planting import Bug, planted
 
@@ -34,28 +34,30 @@ def test_story(story: Path, rewrite: bool) -> None:
 
 def _counts_always(self: Any, event: Any) -> None:
     _failed(self, event)
-    self.work(event.step, event.operation).counted += not event.counts
+    self.work(event.step, event.operation).counted_failures += not event.counts
 
 
 def _waits_for_all(self: Any) -> Any:
     return [] if any(step.is_parked for step in self.left()) else _compensable(self)
 
 
-_failed, _compensable = Course._failed, Course.compensable
+_failed, _compensable = SagaJournalState._apply_failure, SagaJournalState.take_compensable
 
 BUGS = {
     "cancelled": Bug(
         "any-entry-stops",
         "only another owner's entry stops an owner",
-        ((Saga, "_is_overtaken_by", lambda self, entry: True),),
+        ((SagaStateMachine, "_is_overtaken_by", lambda self, entry: True),),
     ),
     "outage": Bug(
-        "outage-counts", "an outage uses up no attempt", ((Course, "_failed", _counts_always),)
+        "outage-counts",
+        "an outage uses up no attempt",
+        ((SagaJournalState, "_failed", _counts_always),),
     ),
     "parked_compensation": Bug(
         "parked-holds-all",
         "a parked compensation holds up only what it depends on",
-        ((Course, "compensable", _waits_for_all),),
+        ((SagaJournalState, "compensable", _waits_for_all),),
     ),
     "held_back": Bug(
         "retriable-given-up",

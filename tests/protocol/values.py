@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from syncpoint.coordinator.events import (
     Action,
-    Answered,
     AskLastResource,
     Commit,
     CommitOnePhase,
@@ -19,8 +18,9 @@ from syncpoint.coordinator.events import (
     Forget,
     Prepare,
     RecordAnswer,
-    Report,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
@@ -39,7 +39,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 OTHER_ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a12")
@@ -79,7 +79,7 @@ def delegated(*branches: Branch, to: Branch = K) -> Decision:
     return Decision(Verdict.DELEGATED, branches, to)
 
 
-def steps(transaction: Transaction, *events: Event) -> list[Action]:
+def steps(transaction: TransactionStateMachine, *events: Event) -> list[Action]:
     """Takes the events in turn and returns the actions of the last one."""
     actions: list[Action] = []
     for event in events:
@@ -87,25 +87,25 @@ def steps(transaction: Transaction, *events: Event) -> list[Action]:
     return actions
 
 
-def preparing(*branches: Branch, handed: bool = False) -> Transaction:
+def preparing(*branches: Branch, handed: bool = False) -> TransactionStateMachine:
     """A transaction whose branches have been asked to prepare."""
-    transaction = Transaction(ID, handed=handed)
+    transaction = TransactionStateMachine(ID, votes_shared=handed)
     steps(transaction, *(Enlisted(each, last_resource=each == K) for each in branches))
     steps(transaction, CommitRequested())
     return transaction
 
 
-def proposed(*branches: Branch) -> Transaction:
+def proposed(*branches: Branch) -> TransactionStateMachine:
     """A transaction whose commit, or delegation, has been proposed."""
     transaction = preparing(*branches)
     steps(transaction, *(Voted(each.id, PREPARED) for each in branches))
     return transaction
 
 
-def state_of(transaction: Transaction) -> dict[str, object]:
+def state_of(transaction: TransactionStateMachine) -> dict[str, object]:
     """All that a transaction holds, copied, so that a later change cannot hide in it."""
     held: dict[str, object] = {}
-    for slot in Transaction.__slots__:
+    for slot in TransactionStateMachine.__slots__:
         value = getattr(transaction, slot)
         held[slot] = dict(value) if isinstance(value, dict) else value
     return held
@@ -134,7 +134,7 @@ def describe(action: Action, names: dict[BranchId, str]) -> str:
             return f"RecordAnswer {verdict}"
         case Forget(branch_id):
             return f"Forget {names.get(branch_id, branch_id)}"
-        case Report(reported, ending):
+        case ReportHeuristic(reported, ending):
             return f"Report {reported.participant}: {ending.kind} ({ending.evidence})"
         case Prepare(target) | CommitOnePhase(target) | Commit(target) | Rollback(target):
             return f"{type(action).__name__} {target.participant}"
@@ -153,7 +153,7 @@ def tell(event: Event) -> str:
         case Decided(decision, _, answer):
             answered = f", answered {answer}" if answer is not None else ""
             return f"Decided {describe_decision(decision)}{answered}"
-        case Answered(verdict) | Resolved(verdict):
+        case ResourceDecided(verdict) | Resolved(verdict):
             return f"{type(event).__name__} {verdict}"
     return type(event).__name__
 

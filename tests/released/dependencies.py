@@ -12,7 +12,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
 
 
 def install_dependencies(release: Path) -> Path:
@@ -28,11 +28,11 @@ def install_dependencies(release: Path) -> Path:
     digest = hashlib.sha256(requirements.read_bytes()).hexdigest()[:16]
     # SOABI names the Python version and the platform, which compiled wheels depend on.
     name = f"{sysconfig.get_config_var('SOABI')}-{digest}"
-    target = cache_folder() / "release-dependencies" / name
+    target = cache_directory() / "release-dependencies" / name
     if target.exists():
         return target
     target.parent.mkdir(exist_ok=True)
-    with one_at_a_time(target.with_name(f"{name}.lock")):
+    with exclusive_file_lock(target.with_name(f"{name}.lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
                 _install(requirements, Path(scratch)).rename(target)

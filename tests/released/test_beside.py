@@ -10,7 +10,7 @@ from syncpoint import Coordinator, NoSuchSaga, Sagas
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Branch, Decision, Verdict
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.testing import QUICK
 from tests.conformance.log_suite import Place
 from tests.released.versions import SECONDS_MAX, command, environment, run
@@ -122,7 +122,7 @@ def test_an_earlier_process_keeps_what_it_does_not_know(first: Path, tmp_path: P
         await log.remember("accounts", "its past")
         transaction = place.draw()
         (branch,) = place.commit(transaction, "accounts").branches
-        named = (Branch(branch.xid, "accounts", BranchToken(5, 7, 1, 9).encode()),)
+        named = (Branch(branch.xid, "accounts", PostgresBranchToken(5, 7, 1, 9).encode()),)
         await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, named)))
         await place.close()
 

@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
-from syncpoint.coordinator.server.audit import Audit
+from syncpoint.coordinator.server.audit import AuditLog
 from syncpoint.coordinator.server.principal import Principal, Role
 from tests.released.versions import FIRST, command, environment, leave, run, unpack_data
 from tests.support.etcd import new_prefix
@@ -104,7 +104,7 @@ def test_tokens_and_the_audit_log(shop: Shop, first: Path) -> None:
 
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
-    Audit(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
+    AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
     former = Shop(first, shop.folder)
     former.say("token", "revoke", "eve")
     assert former.json("audit", "list")[2]["action"] == "abort-many"

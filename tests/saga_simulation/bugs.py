@@ -10,30 +10,34 @@ import itertools
 from typing import Any
 
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
-from syncpoint.coordinator.log.saga_register import SagaRegister
+from syncpoint.coordinator.log.saga_register import JournalState
 from syncpoint.coordinator.model import ABORT
 from syncpoint.saga import intervening, next_move, protocol
-from syncpoint.saga.course import Course, Work
-from syncpoint.saga.events import Tell
-from syncpoint.saga.intervening import Judgement
+from syncpoint.saga.course import SagaJournalState, StepOperation
+from syncpoint.saga.events import ReportOutcome
+from syncpoint.saga.intervening import InterventionResult
 from syncpoint.saga.model import (
     CancelRequested,
-    Compensating,
-    Done,
-    Ended,
-    GivenUp,
-    Operation,
-    Sent,
-    State,
-    Token,
+    EventSent,
+    OperationKind,
+    SagaCompensating,
+    SagaFinished,
+    SagaState,
+    StepAbandoned,
+    StepEnded,
+    WriterToken,
 )
-from syncpoint.saga.next_move import Move
-from syncpoint.saga.protocol import Phase, Saga
+from syncpoint.saga.next_move import NextAction
+from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
 from tests.saga_simulation.planting import Bug, Change
 from tests.saga_simulation.services import Database
 from tests.saga_simulation.worker import Session
 
-_next_move, _attempt, _ending = next_move.next_move, next_move._attempt, next_move._ending
+_next_move, _attempt, _ending = (
+    next_move.next_action,
+    next_move._next_attempt_action,
+    next_move._outcome_unless_applied,
+)
 _may_have_happened = next_move._may_have_happened
 
 
@@ -52,12 +56,12 @@ def _append_to_what_is_gone(self: Any, run: Any, number: int, entry: bytes, **mo
     return _append(self, run, number, entry, **more) or entry
 
 
-_append = SagaRegister.append
+_append = JournalState.append
 
 
 def _one_token_a_member(self: Any, worker: Any, run: Any, **how: Any) -> None:
     _session(self, worker, run, **how)
-    self.token = self.core._token = Token(worker.member)
+    self.token = self.core._token = WriterToken(worker.member)
 
 
 _session = Session.__init__
@@ -72,16 +76,16 @@ def _begin_standing(self: Any, attempt: Any, *, standing: bool) -> None:
     self.stands = True
 
 
-_begin = Work.begin
+_begin = StepOperation.start_attempt
 
 
 def _tell_at_once(self: Any) -> None:
     _write(self)
-    if self._sent and isinstance(self._sent[-1], Done):
-        self._do(Tell(self._sent[-1]))
+    if self._sent and isinstance(self._sent[-1], SagaFinished):
+        self._do(ReportOutcome(self._sent[-1]))
 
 
-_write = Saga._write
+_write = SagaStateMachine._flush
 
 
 def _forget_without_horizon(self: Any, run: Any) -> None:
@@ -91,9 +95,9 @@ def _forget_without_horizon(self: Any, run: Any) -> None:
 # Steps.
 
 
-def _retry_at_once(step: Any, work: Any) -> Move:
+def _retry_at_once(step: Any, work: Any) -> NextAction:
     move = _attempt(step, work)
-    return Move.RETRY if move is Move.CLOSE else move
+    return NextAction.RETRY if move is NextAction.FENCE else move
 
 
 def _refused_is_aborted(self: Any, run: Any, step: Any, operation: Any, attempt: Any) -> Any:
@@ -112,15 +116,17 @@ def _declared_is_definite(course: Any, step: Any) -> bool:
 
 def _closes_nothing(course: Any, step: Any) -> Any:
     move, answer = _next_move(course, step)
-    if move is Move.CLOSE and step.undo is None and step.declared is not None:
-        return Move.END, step.declared
+    if move is NextAction.FENCE and step.undo is None and step.declared is not None:
+        return NextAction.END, step.declared
     return move, answer
 
 
 def _ends_before_undone(kind: type) -> Any:
     def instead(course: Any, step: Any) -> Any:
         move, answer = _next_move(course, step)
-        return (Move.END if isinstance(answer, kind) and course.cause is None else move), answer
+        return (
+            NextAction.END if isinstance(answer, kind) and course.cause is None else move
+        ), answer
 
     return instead
 
@@ -130,20 +136,20 @@ def _holds_nothing_back(course: Any, step: Any) -> bool:
 
 
 def _done_with_open_steps(self: Any) -> Any:
-    if self.phase is Phase.FORWARD and isinstance(self._outcome, protocol.Returned):
-        return Done(State.COMPLETED, self._outcome.value)
+    if self.phase is SagaPhase.FORWARD and isinstance(self._outcome, protocol.FunctionReturned):
+        return SagaFinished(SagaState.COMPLETED, self._outcome.value)
     return _done(self)
 
 
-_done = Saga._done
+_done = SagaStateMachine._final_event
 
 
 def _close_at_once(self: Any, step: Any, operation: Any, work: Any) -> None:
-    step.close_after = 0
+    step.fence_after = 0
     _close(self, step, operation, work)
 
 
-_close = Saga._close
+_close = SagaStateMachine._fence
 
 
 # Going back.
@@ -151,13 +157,13 @@ _close = Saga._close
 
 def _compensate_without_closing(course: Any, step: Any) -> Any:
     move, answer = _next_move(course, step)
-    if move is Move.CLOSE and step.undo is None and course.cause is not None:
-        return Move.END, None
+    if move is NextAction.FENCE and step.undo is None and course.cause is not None:
+        return NextAction.END, None
     return move, answer
 
 
 def _one_key_for_both(self: Any, run: Any, step: Any, operation: Any) -> Any:
-    return (run, step, Operation.STEP)
+    return (run, step, OperationKind.STEP)
 
 
 def _all_at_once(self: Any) -> Any:
@@ -183,67 +189,69 @@ def _refuses_only(part: str) -> Any:
     return instead
 
 
-_refusal = next_move.refusal
+_refusal = next_move.explain_step_rejection
 
 
 def _pivot_is_exhausted(course: Any, step: Any) -> bool:
-    return 0 < step.started.kind.attempts <= step.work.counted
+    return 0 < step.started.kind.attempts <= step.work.counted_failures
 
 
 def _cancels_always(self: Any, event: Any) -> None:
     _hear(self, event)
-    if isinstance(event, CancelRequested) and self.phase is Phase.FORWARD:
-        self._go_back(protocol.Cause("Cancelled", event.reason))
+    if isinstance(event, CancelRequested) and self.phase is SagaPhase.FORWARD:
+        self._start_compensation(protocol.CompensationCause("Cancelled", event.reason))
 
 
-_hear = Saga._hear
+_hear = SagaStateMachine._apply_external
 
 
 def _late_is_late(self: Any) -> bool:
-    if self.phase is Phase.FORWARD and self._is_late:
-        self._is_late = False
-        self._go_back(protocol.Cause("Cancelled", "too late"))
+    if self.phase is SagaPhase.FORWARD and self._deadline_fired:
+        self._deadline_fired = False
+        self._start_compensation(protocol.CompensationCause("Cancelled", "too late"))
         return True
     return False
 
 
 def _goes_back_past_the_pivot(self: Any, reason: str) -> None:
     if "past the pivot" in reason:
-        self._go_back(protocol.Cause("", reason))
+        self._start_compensation(protocol.CompensationCause("", reason))
     else:
         _park(self, reason)
 
 
-_park = Saga._park
+_park = SagaStateMachine._park
 
 
 def _skipped_is_compensated(self: Any) -> Any:
     done = _done(self)
-    return done and Done(State.COMPENSATED if done.skipped else done.state, done.result, done.cause)
+    return done and SagaFinished(
+        SagaState.COMPENSATED if done.skipped else done.state, done.result, done.cause
+    )
 
 
 # Replay.
 
 
 def _runs_the_function_again(self: Any, event: Any) -> None:
-    """A successor takes no notice of `Compensating`."""
+    """A successor takes no notice of `SagaCompensating`."""
     entries = tuple(
-        protocol.Entry(
-            e.token, e.clock_ms, tuple(x for x in e.events if not isinstance(x, Compensating))
+        protocol.JournalEntry(
+            e.token, e.clock_ms, tuple(x for x in e.events if not isinstance(x, SagaCompensating))
         )
         for e in event.entries
     )
-    _opened(self, protocol.Opened(entries))
+    _opened(self, protocol.JournalLoaded(entries))
 
 
-_opened = Saga._opened
+_opened = SagaStateMachine._on_journal_loaded
 
 
 def _answers_out_of_order(self: Any, event: Any) -> None:
     _opened_before = event.entries
     _opened(self, event)
     history = list(self._history)
-    ends = [n for n, each in enumerate(history) if isinstance(each, Ended)]
+    ends = [n for n, each in enumerate(history) if isinstance(each, StepEnded)]
     for first, then in itertools.pairwise(ends):
         if then == first + 1:
             history[first], history[then] = history[then], history[first]
@@ -258,10 +266,10 @@ def _goes_on_though_changed(self: Any, expected: Any, asked: str = "") -> None:
 # Events.
 
 
-def _sends_always(course: Any, sent: Any) -> Judgement:
+def _sends_always(course: Any, sent: Any) -> InterventionResult:
     judged = _send(course, sent)
-    is_known = judged.event is None and not judged.contradicts
-    return Judgement(judged.told, sent) if is_known else judged
+    is_known = judged.event is None and not judged.is_rejected
+    return InterventionResult(judged.message, sent) if is_known else judged
 
 
 _send = intervening.send
@@ -275,11 +283,11 @@ def _newest_first(self: Any) -> Any:
     return key, [each for each in self.course.unheard.values() if each.name == sent.name][-1]
 
 
-_next_arrival = Saga._next_arrival
+_next_arrival = SagaStateMachine._next_deliverable_event
 
 
 def _hears_what_it_waits_for(self: Any, event: Any) -> None:
-    if not isinstance(event, Sent) or event.name in self._awaited.values():
+    if not isinstance(event, EventSent) or event.name in self._awaited.values():
         _hear(self, event)
 
 
@@ -292,7 +300,7 @@ BUGS = (
     Bug(
         "append-to-what-is-gone",
         "an entry is written only while the start record stands",
-        ((SagaRegister, "append", _append_to_what_is_gone),),
+        ((JournalState, "append", _append_to_what_is_gone),),
     ),
     Bug(
         "one-token-a-member",
@@ -302,15 +310,17 @@ BUGS = (
     Bug(
         "never-overtaken",
         "who finds another Owner in its place stops",
-        ((Saga, "_is_overtaken_by", _never_overtaken),),
+        ((SagaStateMachine, "_is_overtaken_by", _never_overtaken),),
     ),
     Bug(
         "call-before-it-stands",
         "nothing leaves before its append stands",
-        ((Work, "begin", _begin_standing),),
+        ((StepOperation, "begin", _begin_standing),),
     ),
     Bug(
-        "tell-before-it-stands", "only a standing Done is told", ((Saga, "_write", _tell_at_once),)
+        "tell-before-it-stands",
+        "only a standing Done is told",
+        ((SagaStateMachine, "_write", _tell_at_once),),
     ),
     Bug(
         "rows-without-horizon",
@@ -330,7 +340,7 @@ BUGS = (
     Bug(
         "successor-trusts-nothing",
         "what stands as started may have been called",
-        ((Work, "begin", _never_called),),
+        ((StepOperation, "begin", _never_called),),
     ),
     Bug(
         "declared-is-definite",
@@ -350,7 +360,7 @@ BUGS = (
     Bug(
         "given-up-is-left",
         "a step that is given up is undone",
-        _moves(_ends_before_undone(GivenUp)),
+        _moves(_ends_before_undone(StepAbandoned)),
     ),
     Bug(
         "pivot-given-up",
@@ -361,12 +371,12 @@ BUGS = (
     Bug(
         "done-with-open-steps",
         "the end needs an end of every step",
-        ((Saga, "_done", _done_with_open_steps),),
+        ((SagaStateMachine, "_done", _done_with_open_steps),),
     ),
     Bug(
         "close-at-once",
         "a step is closed when all that led to it stands",
-        ((Saga, "_close", _close_at_once),),
+        ((SagaStateMachine, "_close", _close_at_once),),
     ),
     Bug(
         "compensate-without-closing",
@@ -381,12 +391,12 @@ BUGS = (
     Bug(
         "all-at-once",
         "compensations run in reverse order of dependency",
-        ((Course, "compensable", _all_at_once),),
+        ((SagaJournalState, "compensable", _all_at_once),),
     ),
     Bug(
         "order-by-entry",
         "events are ordered within an entry too",
-        ((Course, "compensable", _by_entry),),
+        ((SagaJournalState, "compensable", _by_entry),),
     ),
     Bug(
         "pivot-in-company",
@@ -411,34 +421,34 @@ BUGS = (
     Bug(
         "cancels-always",
         "a cancellation counts until the pivot starts",
-        ((Saga, "_hear", _cancels_always),),
+        ((SagaStateMachine, "_hear", _cancels_always),),
     ),
     Bug(
         "late-is-late",
         "a deadline waits for the pivot, and counts only before it",
-        ((Saga, "_must_time_out", _late_is_late),),
+        ((SagaStateMachine, "_must_time_out", _late_is_late),),
     ),
     Bug(
         "back-past-the-pivot",
         "past the pivot nothing is compensated",
-        ((Saga, "_park", _goes_back_past_the_pivot),),
+        ((SagaStateMachine, "_park", _goes_back_past_the_pivot),),
     ),
     Bug(
         "skipped-is-compensated",
         "a skipped compensation is told",
-        ((Saga, "_done", _skipped_is_compensated),),
+        ((SagaStateMachine, "_done", _skipped_is_compensated),),
         first_seed=520,
     ),
     Bug(
         "runs-the-function-again",
         "a saga that goes back never runs its function again",
-        ((Saga, "_opened", _runs_the_function_again),),
+        ((SagaStateMachine, "_opened", _runs_the_function_again),),
         first_seed=255,
     ),
     Bug(
         "answers-out-of-order",
         "a replay gets its answers in the order of the journal",
-        ((Saga, "_opened", _answers_out_of_order),),
+        ((SagaStateMachine, "_opened", _answers_out_of_order),),
     ),
     Bug(
         "events-without-keys",
@@ -448,17 +458,17 @@ BUGS = (
     Bug(
         "newest-event-first",
         "events come in the order in which they were sent",
-        ((Saga, "_next_arrival", _newest_first),),
+        ((SagaStateMachine, "_next_arrival", _newest_first),),
     ),
     Bug(
         "early-events-are-lost",
         "an event is kept until the saga function asks for it",
-        ((Saga, "_hear", _hears_what_it_waits_for),),
+        ((SagaStateMachine, "_hear", _hears_what_it_waits_for),),
     ),
     Bug(
         "goes-on-though-changed",
         "a function that asks for something else is parked",
-        ((Saga, "_changed", _goes_on_though_changed),),
+        ((SagaStateMachine, "_changed", _goes_on_though_changed),),
         first_seed=230,
     ),
 )

@@ -11,20 +11,20 @@ from collections import Counter
 
 from syncpoint.saga.model import (
     CancelRequested,
-    Done,
-    Ended,
-    Entry,
-    Manner,
-    Operation,
-    Received,
-    Result,
-    Sent,
-    SentId,
-    Skipped,
-    Started,
-    State,
-    StepAnswer,
+    CompensationSkipped,
+    EventReceived,
+    EventSent,
+    JournalEntry,
+    OperationKind,
+    SagaFinished,
+    SagaState,
+    SentEventId,
+    StepEnded,
     StepId,
+    StepMode,
+    StepOutcome,
+    StepResult,
+    StepStarted,
 )
 from tests.saga_simulation.plans import Plan, Spec
 
@@ -58,17 +58,17 @@ class Checker:
     def __init__(self, run: str, plan: Plan) -> None:
         self.run = run
         self.plan = plan
-        self.done: Done | None = None
+        self.done: SagaFinished | None = None
         self.is_deleted = False
         self.may_park = False
         """Something failed past the pivot, which only new code can mend."""
         self.effects: dict[StepId, list[float]] = {}
         self.undone: dict[StepId, list[float]] = {}
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
-        self.answers: dict[StepId, StepAnswer] = {}
+        self.answers: dict[StepId, StepOutcome] = {}
         self.skipped: set[StepId] = set()
-        self.sent: list[SentId] = []
-        self.received: set[SentId] = set()
+        self.sent: list[SentEventId] = []
+        self.received: set[SentEventId] = set()
         self.seen: Counter[str] = Counter()
         self._started: set[StepId] = set()
         self._is_cancelled = False
@@ -83,7 +83,7 @@ class Checker:
 
     # While it goes on.
 
-    def wrote(self, entry: Entry, asked_after: dict[StepId, tuple[StepId, ...]]) -> None:
+    def wrote(self, entry: JournalEntry, asked_after: dict[StepId, tuple[StepId, ...]]) -> None:
         """An entry stands; its writer's function asked for each step after such results."""
         if self.is_deleted:
             self._break("I3", "an entry was written after the run was deleted")
@@ -91,7 +91,7 @@ class Checker:
             if self.done is not None:
                 self._break("I3", f"{event} was written after the end")
             match event:
-                case Started(step, kind=kind):
+                case StepStarted(step, kind=kind):
                     if step in self._started:
                         self._break("I10", f"step {step} was recorded twice")
                     beside = self._started - self.answers.keys()
@@ -101,27 +101,27 @@ class Checker:
                         self._break("I4", f"pivot {step} started after a cancellation stood")
                     self._started.add(step)
                     self.asked_after[step] = asked_after[step]
-                case Ended(step):
+                case StepEnded(step):
                     if step in self.answers:
                         self._break("I10", f"the end of step {step} was recorded twice")
-                    self.answers[step] = event.answer
-                    if not isinstance(event.answer, Result):
+                    self.answers[step] = event.outcome
+                    if not isinstance(event.outcome, StepResult):
                         self.may_park |= self.pivot is not None
                         self._check_undone(step, "where its end says otherwise")
-                case Sent():
+                case EventSent():
                     if event.id in self.sent:
                         self._break("events", f"{event.id} was sent twice")
                     self.sent.append(event.id)
-                case Received(_, sent):
+                case EventReceived(_, sent):
                     self._check_received(sent)
                 case CancelRequested():
                     self._is_cancelled = not self._has_pivot_started
-                case Skipped(step):
+                case CompensationSkipped(step):
                     self.skipped.add(step)
-                case Done():
+                case SagaFinished():
                     self.done = event
 
-    def _check_received(self, sent: SentId) -> None:
+    def _check_received(self, sent: SentEventId) -> None:
         if sent in self.received or sent not in self.sent:
             self._break("events", f"{sent} was received twice, or never sent")
         before = [each for each in self.sent[: self.sent.index(sent)] if each[0] == sent[0]]
@@ -134,13 +134,13 @@ class Checker:
     def _has_pivot_started(self) -> bool:
         return any(self.plan.steps[step].kind.pivot for step in self._started)
 
-    def took_effect(self, spec: Spec, operation: Operation, now: float) -> None:
+    def took_effect(self, spec: Spec, operation: OperationKind, now: float) -> None:
         """A step, or its compensation, has done its work."""
         step = StepId(spec.name)
-        is_exact = spec.kind.manner is not Manner.PLAIN
+        is_exact = spec.kind.mode is not StepMode.PLAIN
         if step not in self._started:
             self._break("I10", f"step {step} took effect before its start was recorded")
-        if operation is Operation.COMPENSATION:
+        if operation is OperationKind.COMPENSATION:
             if self.pivot is not None and step not in self.undone:
                 self._break("I10", f"{step} was compensated after the pivot's effect")
             if is_exact and step in self.undone:
@@ -156,7 +156,7 @@ class Checker:
         self.effects.setdefault(step, []).append(now)
 
     def compensates_with(self, spec: Spec, result: bytes | None) -> None:
-        if result is None and spec.kind.manner is not Manner.PLAIN:
+        if result is None and spec.kind.mode is not StepMode.PLAIN:
             self._break("I10", f"the compensation of {spec.name} is not told what the step did")
 
     def calls_what_is_closed(self, step: StepId) -> None:
@@ -174,7 +174,7 @@ class Checker:
         if happened and not undone and not spec.kind.harmless and step not in self.skipped:
             self._break("I10", f"the effect of {step} stands {when}")
 
-    def tells(self, done: Done) -> None:
+    def tells(self, done: SagaFinished) -> None:
         if self.done is None or self.done != done:
             self._break("I4", f"{done.state} was told, but {self.done} stands")
 
@@ -187,7 +187,7 @@ class Checker:
                 self._break("I6", f"the saga has not ended; parked: {parked or 'no'}")
             return
         self.seen[str(done.state)] += 1
-        if done.state is State.COMPLETED:
+        if done.state is SagaState.COMPLETED:
             self._check_completed()
         else:
             self._check_compensated(done)
@@ -199,7 +199,7 @@ class Checker:
             self._break("I4", "the saga completed although a compensation was skipped")
         for step in self._started:
             answer = self.answers.get(step)
-            if isinstance(answer, Result):
+            if isinstance(answer, StepResult):
                 if step not in self.effects:
                     self._break("I10", f"{step} has a result and no effect")
                 if step in self.undone:
@@ -207,11 +207,11 @@ class Checker:
             else:
                 self._check_undone(step, "in a completed saga that did not get its result")
 
-    def _check_compensated(self, done: Done) -> None:
+    def _check_compensated(self, done: SagaFinished) -> None:
         if self.pivot is not None:
             self._break("I10", f"the saga went back after its pivot {self.pivot}")
         left = {s for s in self.skipped if s in self.effects and s not in self.undone}
-        if left and (done.state is State.COMPENSATED or left - {s.step for s in done.skipped}):
+        if left and (done.state is SagaState.COMPENSATED or left - {s.step for s in done.skipped}):
             self._break("I4", f"{done.state} was told, but the effect of {left} was left")
         for step in self._started:
             self._check_undone(step, f"in a saga that is {done.state}")

@@ -11,22 +11,30 @@ from collections.abc import Coroutine, Generator
 from typing import Any
 
 from syncpoint.saga.dialogue import (
-    Abandoned,
-    Answer,
-    Arrived,
-    Asked,
-    EventAsked,
-    Raised,
-    Refused,
-    Returned,
-    SleepAsked,
-    StepAsked,
-    VersionAsked,
-    VersionIs,
-    Woken,
+    AbandonCommand,
+    CommandResponse,
+    EventCommand,
+    EventDelivered,
+    FunctionRaised,
+    FunctionReturned,
+    SagaCommand,
+    StepCommand,
+    StepRejected,
+    TimerCommand,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
 )
-from syncpoint.saga.events import Turned
-from syncpoint.saga.model import Cause, DeclaredError, GivenUp, Kind, Result, StepFailure, StepId
+from syncpoint.saga.events import ActivationCompleted
+from syncpoint.saga.model import (
+    CompensationCause,
+    DeclaredError,
+    StepAbandoned,
+    StepFailure,
+    StepId,
+    StepPolicy,
+    StepResult,
+)
 
 
 class Cancelled(BaseException):
@@ -78,33 +86,33 @@ class Function:
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
         self._futures: dict[StepId, Future] = {}
         self._ready: deque[tuple[Task, BaseException | None]] = deque()
-        self._asked: list[Asked] = []
+        self._asked: list[SagaCommand] = []
         self._sleeps = 0
         self._is_held = False
         self._tasks: list[Task] = []
         self.main: Task | None = None
 
-    def begin(self, main: Coroutine[Any, Any, bytes]) -> Turned:
+    def begin(self, main: Coroutine[Any, Any, bytes]) -> ActivationCompleted:
         self.main = self.spawn(main)
         return self._turn()
 
-    def reply(self, key: StepId, answer: Answer) -> Turned:
+    def reply(self, key: StepId, answer: CommandResponse) -> ActivationCompleted:
         future = self._futures.pop(key)
         match answer:
-            case Result(value):
+            case StepResult(value):
                 self.heard.append(key)
                 self._finish(future, value)
-            case VersionIs(number):
+            case VersionResponse(number):
                 self._finish(future, number)
                 self._ready.rotate()  # as if it had never asked
                 self._is_held = False
-            case Woken():
+            case TimerElapsed():
                 self._finish(future)
-            case Arrived(_, value):
+            case EventDelivered(_, value):
                 self._finish(future, value)
-            case GivenUp():
+            case StepAbandoned():
                 self._finish(future, error=Cancelled())
-            case DeclaredError() | StepFailure() | Refused():
+            case DeclaredError() | StepFailure() | StepRejected():
                 self._finish(future, error=Failure(type(answer).__name__))
         return self._turn()
 
@@ -113,17 +121,19 @@ class Function:
         for task in self._tasks:
             task.coroutine.close()
 
-    def _turn(self) -> Turned:
+    def _turn(self) -> ActivationCompleted:
         while self._ready and not self._is_held:
             task, error = self._ready.popleft()
             self._run(task, error)
         asked, self._asked = tuple(self._asked), []
         main = self.main
         if main is None or not main.is_done:
-            return Turned(asked)
+            return ActivationCompleted(asked)
         if main.error is None:
-            return Turned(asked, Returned(main.value))
-        return Turned(asked, Raised(Cause(type(main.error).__name__, str(main.error))))
+            return ActivationCompleted(asked, FunctionReturned(main.value))
+        return ActivationCompleted(
+            asked, FunctionRaised(CompensationCause(type(main.error).__name__, str(main.error)))
+        )
 
     def _run(self, task: Task, error: BaseException | None) -> None:
         task.waits_for = None
@@ -172,36 +182,36 @@ class Function:
                 self._finish(task, error=Cancelled())
             return  # else it goes on with what it has just got
         if future.key is not None:
-            self._asked.append(Abandoned(future.key))
+            self._asked.append(AbandonCommand(future.key))
             if not future.key.startswith(("sleep", "event")):
                 return
             del self._futures[future.key]
         task.waits_for = None
         self._ready.append((task, Cancelled()))
 
-    async def step(self, name: str, kind: Kind) -> bytes:
+    async def step(self, name: str, kind: StepPolicy) -> bytes:
         key = StepId(name)
         self.asked_after[key] = tuple(self.heard)
-        self._asked.append(StepAsked(key, name, b"", kind))
+        self._asked.append(StepCommand(key, name, b"", kind))
         result: bytes = await self._future(key)
         return result
 
     async def sleep(self, seconds: float) -> None:
         self._sleeps += 1
         key = StepId(f"sleep{self._sleeps}")
-        self._asked.append(SleepAsked(key, seconds))
+        self._asked.append(TimerCommand(key, seconds))
         await self._future(key)
 
     async def event(self, name: str) -> None:
         self._sleeps += 1
         key = StepId(f"event{self._sleeps}")
-        self._asked.append(EventAsked(key, name))
+        self._asked.append(EventCommand(key, name))
         await self._future(key)
 
     async def version(self, name: str, newest: int) -> int:
         key = StepId(f"version {name}")
         self._is_held = True
-        self._asked.append(VersionAsked(key, name, newest))
+        self._asked.append(VersionCommand(key, name, newest))
         number: int = await self._future(key)
         return number
 

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.saga.model import Kind, Manner, StepId
+from syncpoint.saga.model import StepId, StepMode, StepPolicy
 from tests.saga_simulation.function import Failure, Function
 
 WELL, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)
@@ -31,7 +31,7 @@ class Behaviour(NamedTuple):
 
 class Spec(NamedTuple):
     name: str
-    kind: Kind
+    kind: StepPolicy
     behaviour: Behaviour
 
 
@@ -115,13 +115,13 @@ class Plan:
 
     def _spec(self, *, pivot: bool, past: bool) -> Spec:
         draw = self._draw
-        manner = draw.choice(tuple(Manner))
+        manner = draw.choice(tuple(StepMode))
         retriable = not pivot and draw.random() < (0.6 if past else 0.15)
         harmless = not pivot and not retriable and draw.random() < 0.1
         # Without a compensation before the pivot it is refused; after it most have none.
         lacks_one = draw.random() < (0.9 if past else 0.03)
         compensatable = not (pivot or harmless or lacks_one)
-        kind = Kind(
+        kind = StepPolicy(
             manner,
             compensatable=compensatable,
             pivot=pivot,
@@ -133,12 +133,12 @@ class Plan:
         name = f"{'p' if pivot else 's'}{len(self.steps)}{manner[0]}"
         ways = [FAILS, FAILS_LATE]
         if not retriable:  # which declares nothing
-            ways += [DECLARES, DECLARES_LATE] if manner is Manner.BARRIER else [DECLARES]
+            ways += [DECLARES, DECLARES_LATE] if manner is StepMode.BARRIER else [DECLARES]
         attempts = [draw.choice(ways) if draw.random() < 0.25 else WELL for _ in range(3)]
         if attempts[-1] in (FAILS, FAILS_LATE) and (past or retriable or pivot):
             attempts.append(WELL)  # it may be repeated until it succeeds
         undoing = [draw.choice((FAILS, FAILS_LATE)) for _ in range(draw.choice((0, 0, 0, 1, 2, 3)))]
-        forgets = manner is Manner.PLAIN and not pivot and not past and draw.random() < 0.3
+        forgets = manner is StepMode.PLAIN and not pivot and not past and draw.random() < 0.3
         behaviour = Behaviour(tuple(attempts), (*undoing, WELL), forgets)
         spec = self.steps[StepId(name)] = Spec(name, kind, behaviour)
         return spec

@@ -11,14 +11,21 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import BelowHorizon, ClaimHeld, Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import ABORT, Decision, MemberId, RunId, TransactionId, Verdict
-from syncpoint.saga.events import Call
-from syncpoint.saga.model import DeclaredError, Operation, Result, StepAnswer, StepFailure, StepId
+from syncpoint.saga.events import CallStep
+from syncpoint.saga.model import (
+    DeclaredError,
+    OperationKind,
+    StepFailure,
+    StepId,
+    StepOutcome,
+    StepResult,
+)
 from tests.saga_simulation.plans import DECLARES, DECLARES_LATE, FAILS, FAILS_LATE
 
 if TYPE_CHECKING:
     from tests.saga_simulation.world import World
 
-Key = tuple[str, StepId, Operation]
+Key = tuple[str, StepId, OperationKind]
 
 DECLARED = DeclaredError(b"sold out")
 FAILED = StepFailure("ValueError", "a bug")
@@ -35,24 +42,24 @@ class Attempts:
         self.world = world
         self._counts: dict[Key, int] = {}
 
-    def next(self, run: RunId, call: Call) -> int:
+    def next(self, run: RunId, call: CallStep) -> int:
         spec = self.world.plan.steps[call.started.step]
         key = (run, call.started.step, call.operation)
         count = self._counts[key] = self._counts.get(key, -1) + 1
-        if call.operation is Operation.STEP:
+        if call.operation is OperationKind.STEP:
             ways = spec.behaviour.attempts
         else:
             ways = spec.behaviour.compensation
         return ways[min(count, len(ways) - 1)]
 
-    def take_effect(self, run: RunId, call: Call) -> Result:
+    def take_effect(self, run: RunId, call: CallStep) -> StepResult:
         spec = self.world.plan.steps[call.started.step]
         self.world.say("effect", f"{call.operation} of {spec.name}")
         self.world.checkers[run].took_effect(spec, call.operation, self.world.now)
-        return Result(spec.name.encode())
+        return StepResult(spec.name.encode())
 
 
-def said(way: int, result: Result) -> StepAnswer:
+def said(way: int, result: StepResult) -> StepOutcome:
     """What the caller hears of an attempt that took effect."""
     if way == FAILS_LATE:
         return FAILED
@@ -64,16 +71,16 @@ class Services(Attempts):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._known: dict[Key, StepAnswer] = {}
+        self._known: dict[Key, StepOutcome] = {}
 
-    def call(self, run: RunId, call: Call) -> StepAnswer:
+    def call(self, run: RunId, call: CallStep) -> StepOutcome:
         key = (run, call.started.step, call.operation)
         known = self._known.get(key)
         spec = self.world.plan.steps[call.started.step]
         if known is not None and (known is DECLARED or not spec.behaviour.forgets_keys):
             return known
-        if known is not None and isinstance(known, Result) and self.world.random() < 0.5:
-            return DECLARED if call.operation is Operation.STEP else known
+        if known is not None and isinstance(known, StepResult) and self.world.random() < 0.5:
+            return DECLARED if call.operation is OperationKind.STEP else known
         way = self.next(run, call)
         if way == FAILS:
             return FAILED
@@ -88,16 +95,16 @@ class Database(Attempts):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self.rows: dict[Key, Result | None] = {}
+        self.rows: dict[Key, StepResult | None] = {}
         self._closed_at: dict[Key, float] = {}
         self.forgotten: set[RunId] = set()
 
-    def key(self, run: RunId, step: StepId, operation: Operation) -> Key:
+    def key(self, run: RunId, step: StepId, operation: OperationKind) -> Key:
         return (run, step, operation)
 
     # Barrier steps: a row in the step's own local transaction.
 
-    def run_barrier(self, run: RunId, call: Call, caller: MemberId, sent: float) -> StepAnswer:
+    def run_barrier(self, run: RunId, call: CallStep, caller: MemberId, sent: float) -> StepOutcome:
         key = self.key(run, call.started.step, call.operation)
         if run in self.forgotten:
             return StepFailure("Forgotten", "below the horizon of the rows")
@@ -111,7 +118,7 @@ class Database(Attempts):
         result = self.rows[key] = self.take_effect(run, call)
         return said(way, result)
 
-    def close_barrier(self, run: RunId, step: StepId, operation: Operation) -> bytes | None:
+    def close_barrier(self, run: RunId, step: StepId, operation: OperationKind) -> bytes | None:
         key = self.key(run, step, operation)
         row = self.rows.setdefault(key, None)
         if row is None:
@@ -125,7 +132,7 @@ class Database(Attempts):
 
     # Transactional steps: the decision is the fact that they happened.
 
-    def run_transaction(self, run: RunId, call: Call) -> StepAnswer:
+    def run_transaction(self, run: RunId, call: CallStep) -> StepOutcome:
         way = self.next(run, call)
         if way in (FAILS, DECLARES):
             return DECLARED if way == DECLARES else FAILED
@@ -139,12 +146,12 @@ class Database(Attempts):
             raise Unavailable("refused")
         if answer.record.decision.verdict is Verdict.ABORT:
             raise Unavailable("somebody else recorded an abort")
-        if answer.ours:
+        if answer.created:
             self.take_effect(run, call)
-        return said(way, Result(answer.record.attachment))
+        return said(way, StepResult(answer.record.attachment))
 
     def decide(
-        self, run: RunId, step: StepId, operation: Operation, attempt: TransactionId
+        self, run: RunId, step: StepId, operation: OperationKind, attempt: TransactionId
     ) -> bytes | None:
         """Abort an attempt unless it has committed; its result if it has."""
         register = self.world.register

@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.saga.dialogue import Asked, Outcome, Returned
-from syncpoint.saga.replay import Run
+from syncpoint.saga.dialogue import FunctionOutcome, FunctionReturned, SagaCommand
+from syncpoint.saga.replay import FunctionRunner
 from tests.support.saga_history import BEGAN_MS, Changed, History, Turn
 from tests.support.saga_programs import Call, Gather, Program, Sequence, perform, programs, sagas
 
@@ -54,7 +54,7 @@ def test_another_process_goes_on_where_one_stopped(
 
 
 def test_a_process_with_other_hashes_replays_the_same(tmp_path: Path) -> None:
-    recorded: list[tuple[bytes, list[Turn], Outcome | None]] = []
+    recorded: list[tuple[bytes, list[Turn], FunctionOutcome | None]] = []
 
     @settings(max_examples=100)
     @given(programs(), chances)
@@ -108,21 +108,21 @@ def test_a_changed_function_is_found_and_both_are_named() -> None:
 
 # Planted bugs: a replay that delivers otherwise than it was recorded.
 
-Deliver = Callable[[Run, list[Turn]], Iterator[list[Asked]]]
+Deliver = Callable[[FunctionRunner, list[Turn]], Iterator[list[SagaCommand]]]
 
 
-def two_at_a_time(run: Run, turns: list[Turn]) -> Iterator[list[Asked]]:
+def two_at_a_time(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
     for number, turn in enumerate(turns):
-        run.is_held = number % 2 == 0 and turn is not turns[-1]
-        yield run.answer(turn.key, turn.answer, turn.clock_ms)
+        run.is_paused = number % 2 == 0 and turn is not turns[-1]
+        yield run.resume(turn.key, turn.answer, turn.clock_ms)
 
 
-def in_order_of_their_names(run: Run, turns: list[Turn]) -> Iterator[list[Asked]]:
+def in_order_of_their_names(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
     left = {turn.key: turn for turn in turns}
     while left and run.outcome is None:
         for key in sorted(left):
             try:
-                asked = run.answer(key, left[key].answer, left[key].clock_ms)
+                asked = run.resume(key, left[key].answer, left[key].clock_ms)
             except ProtocolError:
                 continue  # not asked for yet
             del left[key]
@@ -132,15 +132,15 @@ def in_order_of_their_names(run: Run, turns: list[Turn]) -> Iterator[list[Asked]
             raise Changed("nobody waits for what is left")
 
 
-def one_by_one(run: Run, turns: list[Turn]) -> Iterator[list[Asked]]:
+def one_by_one(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
     for turn in turns:
-        yield run.answer(turn.key, turn.answer, turn.clock_ms)
+        yield run.resume(turn.key, turn.answer, turn.clock_ms)
 
 
 def differs(program: Program, turns: list[Turn], deliver: Deliver) -> bool:
     """Whether the function asked for anything else, whenever it did, or ended otherwise."""
-    run = Run(perform, arguments(program), "run")
-    asked = run.begin(BEGAN_MS)
+    run = FunctionRunner(perform, arguments(program), "run")
+    asked = run.start(BEGAN_MS)
     try:
         for more in deliver(run, turns):
             asked += more
@@ -173,5 +173,5 @@ def test_a_replay_that_delivers_otherwise_is_found(deliver: Deliver, at_least: i
 
 def test_what_was_returned_holds_everything_that_was_heard() -> None:
     history = live(Sequence((Call("lasting", "a"),), 3), Random(2))
-    assert isinstance(history.outcome, Returned)
+    assert isinstance(history.outcome, FunctionReturned)
     assert history.outcome.value.count(b",") == 2

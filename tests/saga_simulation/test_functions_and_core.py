@@ -8,8 +8,8 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from syncpoint.saga.course import Course
-from syncpoint.saga.model import Ended, Result, State
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.model import SagaState, StepEnded, StepResult
 from tests.support.saga_programs import Program, perform, programs, sagas
 from tests.support.saga_worker import Worker
 
@@ -27,9 +27,9 @@ def test_every_saga_ends_whoever_dies(program: Program, chance: Random) -> None:
     one = worker(program, chance)
     done = one.run(crash_rate=0.2)
     assert done is not None, one.parked
-    course = Course.read(one.journal)
+    course = SagaJournalState.from_entries(one.journal)
     assert all(step.has_ended or step.undone for step in course.steps.values())
-    if done.state is State.COMPENSATED:
+    if done.state is SagaState.COMPENSATED:
         booked = [step for step in course.steps.values() if step.started.name == "booked"]
         assert all(step.undone for step in booked)
 
@@ -44,7 +44,9 @@ def test_both_ends_and_crashes_are_covered() -> None:
         done = one.run(crash_rate=0.2)
         assert done is not None
         events = [event for entry in one.journal for event in entry.events]
-        results = [e for e in events if isinstance(e, Ended) and isinstance(e.answer, Result)]
+        results = [
+            e for e in events if isinstance(e, StepEnded) and isinstance(e.outcome, StepResult)
+        ]
         seen[done.state] += 1
         seen["several crashes"] += one.crashes > 1
         seen["several results"] += len(results) > 2

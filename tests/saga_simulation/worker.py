@@ -8,29 +8,37 @@ from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId, id_time_ms
 from syncpoint.saga import codec
-from syncpoint.saga.dialogue import Raised, StepAsked
+from syncpoint.saga.dialogue import FunctionRaised, StepCommand
 from syncpoint.saga.events import (
-    Append,
-    Begin,
-    Call,
-    Close,
-    Closed,
-    Due,
-    EntryStands,
-    Event,
-    Gone,
-    Leave,
-    NotNow,
-    Opened,
-    Reply,
-    Sleep,
-    StepAnswered,
-    Stop,
-    Tell,
-    Turned,
+    ActivationCompleted,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CancelOperation,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    JournalPurged,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    StepFenced,
+    TimerDue,
 )
-from syncpoint.saga.model import Entry, GivenUp, Manner, Operation, StepAnswer, StepFailure, StepId
-from syncpoint.saga.protocol import Phase, Saga
+from syncpoint.saga.model import (
+    JournalEntry,
+    OperationKind,
+    StepAbandoned,
+    StepFailure,
+    StepId,
+    StepMode,
+    StepOutcome,
+)
+from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
 from tests.saga_simulation.function import Function
 from tests.saga_simulation.services import Unavailable
 
@@ -83,7 +91,7 @@ class Worker:
         if self.is_alive:
             run = self.world.draw_run()
             session = self.sessions[run] = Session(self, run, begins=True)
-            session.post(Opened(()))
+            session.post(JournalLoaded(()))
 
     def take_what_stands(self) -> None:
         """The saga had begun already when a caller came with its id."""
@@ -128,33 +136,35 @@ class Session:
         self.run = run
         self.token = self.world.token()
         began_ms = id_time_ms(TransactionId(run))
-        self.core = Saga(self.token, worker.member, began_ms, self.world.options.timeout)
+        self.core = SagaStateMachine(
+            self.token, worker.member, began_ms, self.world.options.timeout
+        )
         self.function = Function()
         self.world.functions.append(self.function)
         self.has_left = False
-        self._calls: dict[tuple[StepId, Operation], object] = {}
-        self._events: deque[Event] = deque()
+        self._calls: dict[tuple[StepId, OperationKind], object] = {}
+        self._events: deque[SagaInput] = deque()
 
     def open(self) -> None:
         self.ask("log", lambda: tuple(self.world.entries(self.run)), self._opened)
 
-    def _opened(self, entries: tuple[Entry, ...] | Unavailable) -> None:
+    def _opened(self, entries: tuple[JournalEntry, ...] | Unavailable) -> None:
         if isinstance(entries, Unavailable):
             self.has_left = True
         else:
             self.world.say(self.worker.name, f"opens {self.run[-4:]} with {len(entries)} entries")
-            self.post(Opened(entries))
+            self.post(JournalLoaded(entries))
 
     def look_for_entries(self) -> None:
         """Has a person written something?"""
-        if self.core.phase is Phase.NEW:
+        if self.core.phase is SagaPhase.NEW:
             return
         number = self.core.next_entry
         self.ask("log", lambda: self.world.entries(self.run, number)[:1], self._found, number)
 
-    def _found(self, found: list[Entry] | Unavailable, number: int) -> None:
+    def _found(self, found: list[JournalEntry] | Unavailable, number: int) -> None:
         if isinstance(found, list) and found:
-            self.post(EntryStands(number, found[0]))
+            self.post(EntryRecorded(number, found[0]))
 
     # Messages.
 
@@ -208,7 +218,7 @@ class Session:
 
     # The loop.
 
-    def post(self, event: Event) -> None:
+    def post(self, event: SagaInput) -> None:
         self._events.append(event)
         while self._events and not self.has_left:
             self.world.say(self.worker.name, self._events[0])
@@ -217,37 +227,37 @@ class Session:
 
     def perform(self, action: Any) -> None:
         match action:
-            case Begin():
+            case StartFunction():
                 plan = self.world.plan
                 self._events.appendleft(
                     self._turn(self.function.begin(plan.main(self.function, self.worker.code)))
                 )
-            case Reply(key, answer):
+            case ResumeFunction(key, answer):
                 self._events.appendleft(self._turn(self.function.reply(key, answer)))
-            case Append():
+            case AppendEntry():
                 self._append(action)
-            case Call():
+            case CallStep():
                 self._call(action)
-            case Close():
+            case FenceStep():
                 self._close(action)
-            case Sleep(sleep, due_ms):
+            case StartTimer(sleep, due_ms):
                 self._wait(max(due_ms - self.world.clock_ms, 0) / 1000, self._ring, sleep)
-            case Stop(key):
+            case CancelOperation(key):
                 self._stop(key)
-            case Tell(done):
+            case ReportOutcome(done):
                 self.world.checkers[self.run].tells(done)
                 self.has_left = True
-            case Leave():
+            case ReleaseSaga():
                 self.world.say(self.worker.name, f"leaves {action.parked}")
                 self.world.seen["overtaken"] += not action.parked
                 self.has_left = True
 
-    def _turn(self, turned: Turned) -> Turned:
+    def _turn(self, turned: ActivationCompleted) -> ActivationCompleted:
         checker = self.world.checker_of(self.run)
-        for asked in turned.asked:
-            if isinstance(asked, StepAsked) and self.core._history:
+        for asked in turned.commands:
+            if isinstance(asked, StepCommand) and self.core._history:
                 checker.asked(asked.step, self.function.asked_after[asked.step])
-        if isinstance(turned.outcome, Raised):
+        if isinstance(turned.outcome, FunctionRaised):
             checker.may_park = True
         return turned
 
@@ -267,17 +277,19 @@ class Session:
         self.world.at(seconds, awake)
 
     def _ring(self, sleep: StepId) -> None:
-        self.post(Due(sleep, self.world.clock_ms))
+        self.post(TimerDue(sleep, self.world.clock_ms))
 
-    def _append(self, action: Append) -> None:
-        events = self.core.course.name_attempts(action.events, self.world.draw)
-        entry = Entry(self.token, self.world.clock_ms, events)
-        written = codec.encode(entry, run=self.run, number=action.number)
+    def _append(self, action: AppendEntry) -> None:
+        events = self.core.journal_state.assign_attempt_ids(action.events, self.world.draw)
+        entry = JournalEntry(self.token, self.world.clock_ms, events)
+        written = codec.encode_entry(entry, run=self.run, number=action.number)
 
         begins = self.begins and action.number == 0
 
-        def appended(standing: Entry | None) -> None:
-            self.post(Gone() if standing is None else EntryStands(action.number, standing))
+        def appended(standing: JournalEntry | None) -> None:
+            self.post(
+                JournalPurged() if standing is None else EntryRecorded(action.number, standing)
+            )
             if standing is None and begins:
                 self.worker.take_what_stands()
 
@@ -298,63 +310,63 @@ class Session:
 
     # Steps.
 
-    def _call(self, call: Call) -> None:
+    def _call(self, call: CallStep) -> None:
         key = (call.started.step, call.operation)
         mark = self._calls[key] = object()
         pause = 0.0 if not call.failures else 0.1 * 2 ** min(call.failures, 5) * self.world.random()
         self._wait(pause, self._send, call, mark)
 
-    def _send(self, call: Call, mark: object) -> None:
+    def _send(self, call: CallStep, mark: object) -> None:
         if self._calls.get((call.started.step, call.operation)) is not mark:
             return  # it was stopped before it began
         world = self.world
-        if call.operation is Operation.COMPENSATION:
+        if call.operation is OperationKind.COMPENSATION:
             world.checkers[self.run].compensates_with(
                 world.plan.steps[call.started.step], call.result
             )
         run, database, sent = self.run, world.database, world.now
         caller = self.worker.member
         server, work = {
-            Manner.PLAIN: ("service", lambda: world.services.call(run, call)),
-            Manner.BARRIER: ("database", lambda: database.run_barrier(run, call, caller, sent)),
-            Manner.TRANSACTIONAL: ("log", lambda: database.run_transaction(run, call)),
-        }[call.started.kind.manner]
+            StepMode.PLAIN: ("service", lambda: world.services.call(run, call)),
+            StepMode.BARRIER: ("database", lambda: database.run_barrier(run, call, caller, sent)),
+            StepMode.TRANSACTIONAL: ("log", lambda: database.run_transaction(run, call)),
+        }[call.started.kind.mode]
         self.ask(server, work, self._answered, call, mark)
 
-    def _answered(self, answer: StepAnswer | Unavailable, call: Call, mark: object) -> None:
+    def _answered(self, answer: StepOutcome | Unavailable, call: CallStep, mark: object) -> None:
         key = (call.started.step, call.operation)
         if self._calls.get(key) is not mark:
             return
         del self._calls[key]
         if self.world.chance("short", 0.3):
             self.world.seen["ran short"] += 1
-            self.post(NotNow(*key))
+            self.post(CallDeferred(*key))
             return
         counts = True
         if isinstance(answer, Unavailable):
             # A plain function's exception is its own; the others' resources are known to be away.
-            counts = call.started.kind.manner is Manner.PLAIN
+            counts = call.started.kind.mode is StepMode.PLAIN
             answer = StepFailure("Unavailable", str(answer))
-        self.post(StepAnswered(*key, answer, self.world.clock_ms, counts))
+        self.post(CallCompleted(*key, answer, self.world.clock_ms, counts))
 
     def _stop(self, step: StepId) -> None:
-        for operation in Operation:
+        for operation in OperationKind:
             if self._calls.pop((step, operation), None) is not None:
                 mark = self._calls[step, operation] = object()
                 self._wait(0.001, self._stopped, step, operation, mark)
 
-    def _stopped(self, step: StepId, operation: Operation, mark: object) -> None:
+    def _stopped(self, step: StepId, operation: OperationKind, mark: object) -> None:
         if self._calls.get((step, operation)) is mark:
             del self._calls[step, operation]
-            self.post(StepAnswered(step, operation, GivenUp(), self.world.clock_ms))
+            self.post(CallCompleted(step, operation, StepAbandoned(), self.world.clock_ms))
 
-    def _close(self, action: Close) -> None:
+    def _close(self, action: FenceStep) -> None:
         step, operation, attempt = action.started.step, action.operation, action.attempt
         database = self.world.database
 
         def closed(result: bytes | None) -> None:
             self.world.seen["closed a step that had happened"] += result is not None
-            self.post(Closed(step, operation, result, self.world.clock_ms))
+            self.post(StepFenced(step, operation, result, self.world.clock_ms))
 
         if attempt is None:
             self.insist(

@@ -13,22 +13,22 @@ from random import Random
 from typing import Any
 
 from syncpoint.coordinator.log.base import LogIdentity
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import LogId, MemberId, RunId, SagaStart, TransactionId, id_floor
 from syncpoint.saga import codec, intervening
-from syncpoint.saga.course import Course
-from syncpoint.saga.events import Append
-from syncpoint.saga.intervening import Judgement
+from syncpoint.saga.course import SagaJournalState
+from syncpoint.saga.events import AppendEntry
+from syncpoint.saga.intervening import InterventionResult
 from syncpoint.saga.model import (
+    AttemptRetried,
     CancelRequested,
-    Done,
-    Entry,
-    Owner,
-    Parked,
-    Retried,
-    Sent,
+    EventSent,
+    JournalEntry,
+    OwnerChanged,
+    SagaFinished,
+    SagaParked,
     StepId,
-    Token,
+    WriterToken,
 )
 from syncpoint.saga.protocol import DEADLINE
 from tests.saga_simulation.checker import Checker
@@ -44,8 +44,8 @@ CALM_SECONDS = 120.0
 """How long everything may take after the faults have ended."""
 
 
-def _ends(entry: Entry) -> bool:
-    return any(isinstance(event, Done) for event in entry.events)
+def _ends(entry: JournalEntry) -> bool:
+    return any(isinstance(event, SagaFinished) for event in entry.events)
 
 
 class World:
@@ -60,7 +60,7 @@ class World:
         self.random = Random(f"saga events {options.seed} {options.salt}").random
         self.healed = False
         self._drawn = 0
-        self.register = Register(LogIdentity(LogId("10" * 8), EPOCH_MS - 60_000))
+        self.register = LogState(LogIdentity(LogId("10" * 8), EPOCH_MS - 60_000))
         self.database = Database(self)
         self.services = Services(self)
         self.down_until = {"log": 0.0, "database": 0.0}
@@ -104,9 +104,9 @@ class World:
         self._drawn += 1
         return TransactionId(f"{id_floor(self.clock_ms)[:24]}{self._drawn:012x}")
 
-    def token(self) -> Token:
+    def token(self) -> WriterToken:
         self._drawn += 1
-        return Token(f"{self._drawn:016x}")
+        return WriterToken(f"{self._drawn:016x}")
 
     # The log.
 
@@ -121,9 +121,9 @@ class World:
 
     def start(
         self, run: RunId, written: bytes, asked_after: dict[StepId, tuple[StepId, ...]]
-    ) -> Entry | None:
+    ) -> JournalEntry | None:
         """Start the saga under its id with its first entry; None if another run stands there."""
-        entry = codec.decode(written, run=run, number=0)
+        entry = codec.decode_entry(written, run=run, number=0)
         if run in self.checkers and self.checkers[run].is_deleted:
             return None  # a message is never as late as an ended saga is kept
         ended_ms = self.clock_ms if _ends(entry) else None
@@ -149,9 +149,9 @@ class World:
         number: int,
         written: bytes,
         asked_after: dict[StepId, tuple[StepId, ...]],
-    ) -> Entry | None:
+    ) -> JournalEntry | None:
         """Write an entry unless one stands; returns what stands."""
-        entry = codec.decode(written, run=run, number=number)
+        entry = codec.decode_entry(written, run=run, number=number)
         ended_ms = self.clock_ms if _ends(entry) else None
         sagas = self.register.sagas
         is_new = not sagas.entries(run, number, 1)
@@ -161,44 +161,48 @@ class World:
         if is_new:
             self._wrote(run, number, entry)
             self.checkers[run].wrote(entry, asked_after)
-        return codec.decode(standing, run=run, number=number)
+        return codec.decode_entry(standing, run=run, number=number)
 
-    def _wrote(self, run: RunId, number: int, entry: Entry) -> None:
-        self.say("log", Append(number, entry.events))
+    def _wrote(self, run: RunId, number: int, entry: JournalEntry) -> None:
+        self.say("log", AppendEntry(number, entry.events))
         for event in entry.events:
             match event:
-                case Owner(member):
+                case OwnerChanged(member):
                     self.seen["taken over"] += run in self.owners
                     self.owners[run] = member
-                case Retried():
+                case AttemptRetried():
                     self.seen["repeated a step"] += 1
-                case Parked():
+                case SagaParked():
                     self.seen["parked"] += 1
                 case CancelRequested(by):
                     self.seen["too late" if by == DEADLINE else "cancelled"] += 1
 
-    def entries(self, run: RunId, first: int = 0) -> list[Entry]:
+    def entries(self, run: RunId, first: int = 0) -> list[JournalEntry]:
         read = self.register.sagas.entries(run, first, 1_000_000)
-        return [codec.decode(each, run=run, number=first + n) for n, each in enumerate(read)]
+        return [codec.decode_entry(each, run=run, number=first + n) for n, each in enumerate(read)]
 
     # People and housekeeping.
 
-    def person_asks(self, run: RunId, ask: Callable[[Course], Judgement]) -> None:
+    def person_asks(
+        self, run: RunId, ask: Callable[[SagaJournalState], InterventionResult]
+    ) -> None:
         """A person reads the journal, asks for something, and it is written as the next entry."""
         found = self.register.sagas.find(SAGA)
         if found is None or found.start.run != run or found.ended_ms is not None:
             return
-        event = ask(Course.read(self.entries(run))).event
+        event = ask(SagaJournalState.from_entries(self.entries(run))).event
         if event is not None:
-            entry = Entry(self.token(), self.clock_ms, (event,))
-            self.append(run, found.entries, codec.encode(entry, run=run, number=found.entries), {})
+            entry = JournalEntry(self.token(), self.clock_ms, (event,))
+            self.append(
+                run, found.entries, codec.encode_entry(entry, run=run, number=found.entries), {}
+            )
 
     def cancel(self) -> None:
         """A person asks the saga to go back; a deadline does without looking whether it can."""
         event = CancelRequested("ada", "the customer called")
         for run in list(self.checkers):
             if self.random() < 0.5:
-                self.person_asks(run, lambda _: Judgement("too late, perhaps", event))
+                self.person_asks(run, lambda _: InterventionResult("too late, perhaps", event))
             else:
                 self.person_asks(run, lambda each: intervening.cancel(each, event.by, event.reason))
 
@@ -206,7 +210,7 @@ class World:
         """Somebody sends an event; mostly a new one, and at times one that was sent before."""
         draw = Random(f"event {self.options.seed} {number}")
         key = number if draw.random() < 0.7 else int(number * draw.random())
-        event = Sent("ab"[key % 2], f"{key}", b"true", "eve")
+        event = EventSent("ab"[key % 2], f"{key}", b"true", "eve")
         for run in list(self.checkers):
             self.person_asks(run, lambda course: intervening.send(course, event))
         self.at(0.2 + draw.random(), self.send, number + 1)
@@ -217,8 +221,8 @@ class World:
             self.person_asks(run, self._mend)
         self.at(5.0, self.look_after_the_parked)
 
-    def _mend(self, course: Course) -> Judgement:
-        parked = [step.id for step in course.left() if step.is_parked]
+    def _mend(self, course: SagaJournalState) -> InterventionResult:
+        parked = [step.id for step in course.steps_to_undo() if step.is_parked]
         way = self.random()
         if parked and way < 0.5:
             return intervening.skip(course, parked[0], "ada", "refunded by hand")
@@ -226,7 +230,7 @@ class World:
             return intervening.compensate(course, "ada", "nobody will mend it")
         if parked:
             return intervening.resume(course, "ada", "mended")
-        return Judgement("nothing to do")
+        return InterventionResult("nothing to do")
 
     def keep_house(self) -> None:
         """Raise the horizon of the decisions, and forget what has ended long enough ago."""
@@ -287,7 +291,7 @@ class World:
         self.heal()
         self._run_until(self.now + CALM_SECONDS, self._is_at_rest)
         for run, checker in self.checkers.items():
-            checker.check_end(Course.read(self.entries(run)).parked)
+            checker.check_end(SagaJournalState.from_entries(self.entries(run)).parked)
 
     def heal(self) -> None:
         self.say("world", "everything heals")

@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from syncpoint.coordinator.commands.demo.narrator import Narrator, comparison
-from syncpoint.coordinator.commands.output import results
-from syncpoint.coordinator.commands.servers import two_servers
+from syncpoint.coordinator.commands.demo.narrator import DemoReporter, build_comparison_table
+from syncpoint.coordinator.commands.output import stdout_console
+from syncpoint.coordinator.commands.servers import run_two_servers
 from tests.shop.town import open_town
 from tests.shop.trial import Result, Trial
 
@@ -25,7 +25,7 @@ def trial(kills: int, seed: int, clients: int, *, kafka: bool, etcd: bool) -> Re
     """One run on servers of its own."""
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as folder,
-        two_servers() as servers,
+        run_two_servers() as servers,
         open_town(Path(folder), servers, kafka=kafka, etcd=etcd) as town,
     ):
         began = time.monotonic()
@@ -43,15 +43,15 @@ def main() -> int:
     parser.add_argument("--etcd", action="store_true", help="the log in etcd instead of a file")
     wanted = parser.parse_args()
     seed = random.randrange(1_000_000) if wanted.seed is None else wanted.seed
-    narrator = Narrator(results())
+    narrator = DemoReporter(stdout_console())
     narrator.title("A shop of three services, and everything in it is killed")
-    narrator.say(
+    narrator.paragraph(
         f"""orders, payments and stock have a database each and share a log. {wanted.clients}
         customers order; {wanted.kills} times somebody dies. The seed is {seed}."""
     )
     result = trial(wanted.kills, seed, wanted.clients, kafka=wanted.kafka, etcd=wanted.etcd)
     rows = [(place, str(count)) for place, count in sorted(result.deaths.items())]
-    narrator.table(comparison("Killed", ["times"], rows))
+    narrator.table(build_comparison_table("Killed", ["times"], rows))
     told = result.told
     rows = [
         ("orders that customers were told are placed", f"{len(told.committed):,}"),
@@ -61,11 +61,11 @@ def main() -> int:
         ("seconds under load", f"{result.seconds:.0f}"),
         ("seconds until nothing was in doubt", f"{result.settled:.1f}"),
     ]
-    narrator.table(comparison("Counted", [""], rows))
+    narrator.table(build_comparison_table("Counted", [""], rows))
     for line in result.wrong:
-        narrator.bad(line)
+        narrator.failure(line)
     if not result.wrong:
-        narrator.good("Nothing is lost, split, doubled or left in doubt.")
+        narrator.success("Nothing is lost, split, doubled or left in doubt.")
     return 1 if result.wrong else 0
 
 

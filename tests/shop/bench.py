@@ -16,9 +16,9 @@ from pathlib import Path
 
 import httpx
 
-from syncpoint.coordinator.commands.demo.narrator import Narrator, comparison
-from syncpoint.coordinator.commands.output import results
-from syncpoint.coordinator.commands.servers import two_servers
+from syncpoint.coordinator.commands.demo.narrator import DemoReporter, build_comparison_table
+from syncpoint.coordinator.commands.output import stdout_console
+from syncpoint.coordinator.commands.servers import run_two_servers
 from tests.shop.town import Town, open_town
 
 CUSTOMERS = (1, 8, 32)
@@ -78,12 +78,12 @@ def main() -> None:
     seconds = parser.parse_args().seconds
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as folder,
-        two_servers() as servers,
+        run_two_servers() as servers,
         open_town(Path(folder), servers, modules=ALONE) as town,
     ):
         rows = asyncio.run(measure(town, seconds))
     columns = ["a second", "p50 ms", "p99 ms", f"share, bar {BAR}"]
-    Narrator(results()).table(comparison("Three services", columns, rows))
+    DemoReporter(stdout_console()).table(build_comparison_table("Three services", columns, rows))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from pathlib import Path
 import psycopg
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.server import Server, Servers, free_ports
+from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -35,11 +35,11 @@ INSERT INTO item SELECT 'i' || n, {PIECES} FROM generate_series(1, {MANY}) AS n;
 SECONDS_MAX = 90.0
 
 
-class Programs(Servers[Server]):
+class Programs(EmbeddedCluster[ClusterNode]):
     """The three services, each a process that is replaced at once when it dies."""
 
     def __init__(self, environment: Mapping[str, str], modules: Sequence[str]) -> None:
-        super().__init__("shop", [Server(self, number) for number in range(1, 4)])
+        super().__init__("shop", [ClusterNode(self, number) for number in range(1, 4)])
         self._modules = modules
         self._environment = {
             **environment,
@@ -54,22 +54,22 @@ class Programs(Servers[Server]):
 
     def fate_of(self, number: int) -> Path:
         """The file that says where a service is to die; see `tests.shop.serve`."""
-        return self[number]._folder / "fate"
+        return self[number]._directory / "fate"
 
     def prepare(self) -> None:
         """Python runs already."""
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         for name, server, port in zip(SERVICES, self.each, free_ports(3), strict=True):
             server.port = port
             self._environment[name.upper()] = f"http://{server.address}"
 
-    def _command(self, server: Server) -> Sequence[str]:
+    def _command(self, server: ClusterNode) -> Sequence[str]:
         environment = [f"{name}={value}" for name, value in self._environment.items()]
         program = [sys.executable, "-m", "tests.shop.serve", self._modules[server.number - 1]]
         return ["env", *environment, *program, str(server.port)]
 
-    def _wait_until_ready(self, servers: Sequence[Server], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
         for server in servers:
             while True:
                 with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1):

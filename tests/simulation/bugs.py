@@ -18,8 +18,8 @@ from syncpoint.coordinator.events import (
     RecordAnswer,
     Voted,
 )
-from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Record, Stands
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.base import BelowHorizon, DecisionRecord, Proposal, Recorded
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,
@@ -30,7 +30,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
     id_time_ms,
 )
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.simulation import bugs_around as around
 from tests.simulation.bugs_of_sagas import OF_SAGAS
 from tests.simulation.bugs_of_servers import OF_SERVERS
@@ -52,7 +52,7 @@ _EARLY_ENDS = {
 
 
 def _commit_at_once(self: Any) -> list[Any]:
-    actions = Transaction._all_voted(self)
+    actions = TransactionStateMachine._on_all_voted(self)
     named = [
         branch for each in actions if isinstance(each, Decide) for branch in each.decision.branches
     ]
@@ -68,24 +68,26 @@ def _roll_back_when_refused(self: Any, event: Any) -> list[Any]:
 
 
 def _abort_unrecorded(self: Any, reason: str, retryable: bool) -> list[Any]:
-    self._give_reason(reason, retryable)
+    self._set_reason(reason, retryable)
     return self._roll_back()
 
 
 def _always_one_phase(self: Any, event: Any) -> list[Any]:
     self._private = self._private or not self._votes
-    return Transaction._commit_requested(self, event)
+    return TransactionStateMachine._on_commit_requested(self, event)
 
 
 def _claimed_is_private(
     self: Any, transaction: Any, *, private: bool = True, claims: Any = (), handed: bool = False
 ) -> None:
-    Transaction.__init__(self, transaction, private=private, claims=claims, handed=handed)
+    TransactionStateMachine.__init__(
+        self, transaction, private=private, claims=claims, handed=handed
+    )
     self._private = private and not handed
 
 
 def _ask_beside_the_register(self: Any) -> list[Any]:
-    actions = Transaction._all_voted(self)
+    actions = TransactionStateMachine._on_all_voted(self)
     decide = actions[0]
     if not isinstance(decide, Decide) or decide.decision.last_resource is None:
         return actions
@@ -111,37 +113,41 @@ def _commit_all_prepared(
         and (last is None or branch.id != last.id)
     )
     wider = Decision(decision.verdict, decision.branches + extra, last)
-    actions = Transaction._commit(self, wider, ended)
+    actions = TransactionStateMachine._commit(self, wider, ended)
     self._decision = decision
     return actions
 
 
 def _believe_the_first_vote(self: Any, event: Any) -> list[Any]:
-    if not self._take_vote(event):
+    if not self._store_vote(event):
         return []
     if event.vote.kind is VoteKind.ABORTED:
         return self._abort(event.vote.reason, event.vote.retryable)
-    return self._all_voted()
+    return self._on_all_voted()
 
 
 def _count_no_as_read_only(self: Any, event: Any) -> list[Any]:
-    self._take_vote(event)
-    return self._all_voted() if len(self._votes) == len(self._enlisted) else []
+    self._store_vote(event)
+    return self._on_all_voted() if len(self._votes) == len(self._enlisted) else []
 
 
 def _end_readers_with_their_vote(self: Any, event: Any) -> list[Any]:
-    actions = Transaction._voted(self, event)
+    actions = TransactionStateMachine._on_voted(self, event)
     if event.vote.kind is VoteKind.READ_ONLY and self.phase is Phase.PREPARING:
-        return [*actions, Commit(self._branch(event.branch))]
+        return [*actions, Commit(self._get_branch(event.branch))]
     return actions
 
 
 def _tolerant_finished(self: Any, event: Any) -> list[Any]:
-    return Transaction._finished(self, event) if event.branch in self._out else []
+    return (
+        TransactionStateMachine._on_finished(self, event)
+        if event.branch in self._open_requests
+        else []
+    )
 
 
 def _swallow_heuristics(self: Any, event: Any) -> list[Any]:
-    return Transaction._finished(self, Finished(event.branch, FINISHED))
+    return TransactionStateMachine._on_finished(self, Finished(event.branch, FINISHED))
 
 
 def _forget_tokens(self: Any, branch_id: Any) -> Any:
@@ -149,36 +155,36 @@ def _forget_tokens(self: Any, branch_id: Any) -> Any:
 
 
 def _mark_at_once(self: Any, decision: Decision, ended: frozenset[Any] = frozenset()) -> list[Any]:
-    actions = Transaction._commit(self, decision, ended)
+    actions = TransactionStateMachine._commit(self, decision, ended)
     return [*actions, *(Forget(branch.id) for branch in decision.branches)]
 
 
 # The log.
 
 
-class _LastWriterWins(Register):
+class _LastWriterWins(LogState):
     def propose(self, proposal: Proposal) -> Any:
         self._records.pop(proposal.transaction, None)
         return super().propose(proposal)
 
 
-class _HorizonUnchecked(Register):
+class _HorizonUnchecked(LogState):
     def propose(self, proposal: Proposal) -> Any:
         answer = super().propose(proposal)
         if isinstance(answer, BelowHorizon):
-            record = Record(proposal.transaction, proposal.decision)
+            record = DecisionRecord(proposal.transaction, proposal.decision)
             self._records[proposal.transaction] = record
-            return Stands(record, ours=True)
+            return Recorded(record, created=True)
         return answer
 
 
-class _HorizonFalls(Register):
+class _HorizonFalls(LogState):
     def raise_horizon(self, to: Any) -> Any:
         self.horizon = to
         return to
 
 
-class _ForgetsUnfinished(Register):
+class _ForgetsUnfinished(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = [each for each in self._records if each < self.horizon][:limit]
         for each in gone:
@@ -186,7 +192,7 @@ class _ForgetsUnfinished(Register):
         return len(gone)
 
 
-class _ForgetsAboveHorizon(Register):
+class _ForgetsAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         gone = [each for each, record in self._records.items() if record.finished][:limit]
         for each in gone:
@@ -194,12 +200,12 @@ class _ForgetsAboveHorizon(Register):
         return len(gone)
 
 
-class _KeysGoWithRecords(Register):
+class _KeysGoWithRecords(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return super().forget(limit, claims_before_ms=id_time_ms(self.horizon))
 
 
-class _ClaimsUnchecked(Register):
+class _ClaimsUnchecked(LogState):
     def propose(self, proposal: Proposal) -> Any:
         return super().propose(Proposal(proposal.transaction, proposal.decision))
 
@@ -297,7 +303,12 @@ BUGS: tuple[Bug, ...] = (
         "delegation-beside",
         "the delegation stands before the last resource is asked",
         _core(
-            rules={(Phase.COMMIT_PROPOSED, around.Answered): Transaction._answered_delegated},
+            rules={
+                (
+                    Phase.COMMIT_PROPOSED,
+                    around.Answered,
+                ): TransactionStateMachine._on_last_resource_result
+            },
             _all_voted=_ask_beside_the_register,
         ),
     ),
@@ -315,7 +326,7 @@ BUGS: tuple[Bug, ...] = (
         "first-vote-decides",
         "a commit needs every vote",
         _core(
-            rules={(Phase.COMMIT_PROPOSED, Voted): Transaction._remember_vote},
+            rules={(Phase.COMMIT_PROPOSED, Voted): TransactionStateMachine._store_late_vote},
             _voted=_believe_the_first_vote,
         ),
     ),

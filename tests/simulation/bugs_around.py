@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.coordinator.engine.sweep import Case, Watch
-from syncpoint.coordinator.events import Answered, Commit, Decide, Decided, Enlisted, Refused
-from syncpoint.coordinator.log.base import Answer, Attempt, KeyState
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.engine.sweep import InDoubtTracker, RecoveryCase
+from syncpoint.coordinator.events import (
+    Commit,
+    Decide,
+    Decided,
+    Enlisted,
+    ProposalRejected,
+    ResourceDecided,
+)
+from syncpoint.coordinator.log.base import KeyAttempt, KeyState, ProposalResult
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,
@@ -33,7 +40,7 @@ from tests.simulation.sweeper import Sweeper
 class ErrorIsAbort(Driver):
     __slots__ = ()
 
-    def _decided(self, action: Decide, answer: Answer | None) -> None:
+    def _decided(self, action: Decide, answer: ProposalResult | None) -> None:
         if answer is not None:
             super()._decided(action, answer)
             return
@@ -50,13 +57,13 @@ class ComparesBefore(Driver):
         stands = self.process.log.register.read(self.core.id).record
         if stands is None and self.core.id < self.process.horizon:
             self.refused_at = self.process.world.now
-            self.post(Refused())
+            self.post(ProposalRejected())
             return
         super().decide(action)
 
 
 class AbsentIsAbort(Sweeper):
-    def _drive(self, case: Case) -> None:
+    def _drive(self, case: RecoveryCase) -> None:
         if case.record is not None or case.transaction in self.process.drivers:
             super()._drive(case)
             return
@@ -67,20 +74,22 @@ class AbsentIsAbort(Sweeper):
 
 
 class PresumesAbort(AbsentIsAbort):
-    def _drive(self, case: Case) -> None:
-        super()._drive(Case(case.transaction, case.branches, None) if case.branches else case)
+    def _drive(self, case: RecoveryCase) -> None:
+        super()._drive(
+            RecoveryCase(case.transaction, case.branches, None) if case.branches else case
+        )
 
     def _judge(self) -> None:
         self.watch = EverythingIsDue(0.0)
         super()._judge()
 
 
-class EverythingIsDue(Watch):
+class EverythingIsDue(InDoubtTracker):
     def _is_due(self, *_: Any) -> bool:
         return True
 
 
-class BeatingIsLive(Watch):
+class BeatingIsLive(InDoubtTracker):
     def _is_live(self, *_: Any) -> bool:
         return True
 
@@ -169,9 +178,9 @@ class RunsAgainWhenRefused(CallsLate):
         self.attempt(self.expected)
 
 
-class NamesUnderHeldKeys(Register):
+class NamesUnderHeldKeys(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         stands = self._attempts.get(claim)
         if stands is not None and stands.transaction == expected:
@@ -179,9 +188,9 @@ class NamesUnderHeldKeys(Register):
         return KeyState(attempt=self._attempts.setdefault(claim, attempt))
 
 
-class NamesBlindly(Register):
+class NamesBlindly(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         if claim not in self._claims:
             self._attempts[claim] = attempt
@@ -233,4 +242,4 @@ class EnlistsGivenUp(RemoteClient):
         return self.request
 
 
-__all__ = ["Answered", "Verdict"]
+__all__ = ["ResourceDecided", "Verdict"]

@@ -8,11 +8,11 @@ from typing import Any
 from msgspec import structs
 
 from syncpoint.coordinator.events import Decide
-from syncpoint.coordinator.log.base import Answer, Proposal
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.log.saga_register import SagaRegister
+from syncpoint.coordinator.log.base import Proposal, ProposalResult
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.saga_register import JournalState
 from syncpoint.coordinator.model import SagaStart, TransactionId
-from syncpoint.coordinator.protocol import Transaction
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.simulation.planting import Bug, mutant
 from tests.simulation.world import REAL
 
@@ -20,31 +20,31 @@ from tests.simulation.world import REAL
 def _starts_nothing(self: Any) -> list[Any]:
     return [
         structs.replace(action, sagas=()) if isinstance(action, Decide) else action
-        for action in Transaction._all_voted(self)
+        for action in TransactionStateMachine._on_all_voted(self)
     ]
 
 
 def _starts_by_itself(self: Any, event: Any) -> list[Any]:
     """As if a saga were nothing that needs a record."""
     private = self._private
-    actions = Transaction._commit_requested(self, event)
+    actions = TransactionStateMachine._on_commit_requested(self, event)
     self._private = private
     return actions
 
 
-class _BeginsAtOnce(SagaRegister):
+class _BeginsAtOnce(JournalState):
     def begin(self, starts: Sequence[SagaStart], awaits: TransactionId | None) -> None:
         super().begin(starts, None)
 
 
-class _DelegatedBeginsAtOnce(Register):
+class _DelegatedBeginsAtOnce(LogState):
     def __init__(self, identity: Any) -> None:
         super().__init__(identity)
         self.sagas = _BeginsAtOnce()
 
 
-class _TakenIdsAreNoMatter(Register):
-    def propose(self, proposal: Proposal) -> Answer:
+class _TakenIdsAreNoMatter(LogState):
+    def propose(self, proposal: Proposal) -> ProposalResult:
         free = tuple(each for each in proposal.sagas if self.sagas.holder(each) is None)
         return super().propose(structs.replace(proposal, sagas=free))
 

@@ -8,10 +8,18 @@ from msgspec import structs
 
 from syncpoint.coordinator.events import Commit
 from syncpoint.coordinator.log.base import KeyState
-from syncpoint.coordinator.model import FINISHED, Branch, Decision, Ending, Status, Verdict, Vote
-from syncpoint.coordinator.postgresql.continuity import Continuity
-from syncpoint.coordinator.protocol import Phase, Transaction
-from syncpoint.participants.postgres.statements import Greeting, VolatileXid
+from syncpoint.coordinator.model import (
+    FINISHED,
+    Branch,
+    BranchOutcome,
+    Decision,
+    Status,
+    Verdict,
+    Vote,
+)
+from syncpoint.coordinator.postgresql.continuity import ContinuityChecker
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
+from syncpoint.participants.postgres.statements import PostgresServerInfo, VolatileXid
 from tests.simulation.bugs_around import EverythingIsDue
 from tests.simulation.drivers import Driver
 from tests.simulation.keys import Caller
@@ -59,19 +67,19 @@ class _DamageIsAbsence(LogServer):
 
 
 class _PromotionUnnoticed(Resource):
-    def commit(self, request: Any) -> Ending | None:
+    def commit(self, request: Any) -> BranchOutcome | None:
         slot = self.slots[request[0].xid.branch]
         return FINISHED if slot.lost else super().commit(request)
 
 
-class _SkipsReplicationCheck(Continuity):
+class _SkipsReplicationCheck(ContinuityChecker):
     def epilogue(self) -> str:
         return "SELECT 0; COMMIT"
 
 
 class _TrustsPostmasterStart(VolatileXid, frozen=True):
-    def is_valid_on(self, server: Greeting) -> bool:
-        return (self.timeline, self.life) == (server.timeline, server.life)
+    def is_valid_on(self, server: PostgresServerInfo) -> bool:
+        return (self.timeline, self.incarnation) == (server.timeline, server.incarnation)
 
 
 class _SilenceIsYes(Driver):
@@ -127,11 +135,11 @@ def _forgotten_is_aborted(world: Any, truth: Any, reading: Any) -> Status:
 def _once_is_enough(
     self: Any, decision: Decision, ended: frozenset[Any] = frozenset()
 ) -> list[Any]:
-    actions = Transaction._commit(self, decision, ended)
+    actions = TransactionStateMachine._commit(self, decision, ended)
     left = [each for each in actions if not isinstance(each, Commit) or each.branch.id not in ended]
     for branch in ended:
-        self._unended.pop(branch, None)
-        self._out.pop(branch, None)
+        self._unfinished.pop(branch, None)
+        self._open_requests.pop(branch, None)
     if not left:
         self.phase = Phase.ENDED
     return left

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.log.base import Answer, Proposal, Record, Stands
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.base import DecisionRecord, Proposal, ProposalResult, Recorded
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.model import Decision, Outcome, SagaStart, Status, TransactionId, Verdict
 from tests.simulation.invariants import Violation
 
@@ -88,7 +88,7 @@ class Truth:
 _RANKS = {Status.UNDECIDED: 0, Status.ABORTED: 1, Status.COMMITTED: 1, Status.FORGOTTEN: 2}
 
 
-def has_begun(truth: Truth, register: Register) -> bool:
+def has_begun(truth: Truth, register: LogState) -> bool:
     """Whether the saga stands that the transaction was to start."""
     found = None if truth.saga is None else register.sagas.find(truth.saga.saga)
     return found is not None and found.start == truth.saga
@@ -190,9 +190,9 @@ class Checker:
 
     # The register.
 
-    def proposed(self, proposal: Proposal, answer: Answer) -> None:
+    def proposed(self, proposal: Proposal, answer: ProposalResult) -> None:
         truth = self.truths.get(proposal.transaction)
-        if truth is None or not isinstance(answer, Stands):
+        if truth is None or not isinstance(answer, Recorded):
             return
         stands = answer.record.decision
         if truth.deleted:
@@ -238,7 +238,7 @@ class Checker:
         if last is not None and (last.state == COMMITTED) != (answer is Verdict.COMMIT):
             raise Violation("I1", f"the recorded answer {answer} differs from {last}")
 
-    def deleted(self, records: Iterable[Record], horizon: TransactionId) -> None:
+    def deleted(self, records: Iterable[DecisionRecord], horizon: TransactionId) -> None:
         for record in records:
             truth = self.truths.get(record.transaction)
             if truth is None:
@@ -319,7 +319,7 @@ class Checker:
         elif slot.state == ABORTED and slot.writes and slot.accepted:
             truth.aborted -= 1
 
-    def restored(self, log: object, known: Register, backup: Register) -> None:
+    def restored(self, log: object, known: LogState, backup: LogState) -> None:
         """A log was replaced by a backup: what was recorded since is lost, and claims with it."""
         then, now = known._records, backup._records
         for truth in self._of(log):

@@ -11,7 +11,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.events import AbortRequested, CommitRequested, Enlisted, Published
-from syncpoint.coordinator.log.base import Answer, Proposal
+from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.model import ABORT, Branch, BranchId, Outcome, RunId, SagaStart, Xid
 from syncpoint.coordinator.protocol import Phase
 from tests.simulation.checkers import Truth
@@ -237,7 +237,7 @@ class Client:
             process, process.log, process.log.propose, proposal, self._meddled, None
         )
 
-    def _meddled(self, _: None, answer: Answer | None) -> None:
+    def _meddled(self, _: None, answer: ProposalResult | None) -> None:
         """`coordinator.abort` tells the status that stands; the poll checks it."""
         self.world.poll(self.truth)
 

@@ -1,4 +1,5 @@
-"""Performs the actions of one real `Transaction`, as `coordinator.engine.driver` does, by messages.
+"""Performs the actions of one real `TransactionStateMachine`, as `coordinator.engine.driver` does,
+by messages.
 
 The loop is the one that `coordinator.protocol` prints: an answer is an event, an event yields
 actions. Every action goes out through `Network.call` and comes back through `Process.deliver`,
@@ -14,36 +15,36 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
     Action,
-    Answered,
     AskLastResource,
-    Carry,
-    ClaimStands,
+    ClaimConflict,
     Commit,
     CommitOnePhase,
+    CommitWithDecision,
     Decide,
     Decided,
     Event,
     Finished,
     Forget,
     Prepare,
+    ProposalRejected,
     RecordAnswer,
-    Refused,
-    Report,
+    ReportHeuristic,
     Resolved,
+    ResourceDecided,
     Rollback,
     Voted,
 )
 from syncpoint.coordinator.log.base import (
-    Answer,
     BelowHorizon,
     ClaimHeld,
+    CompletionMark,
     Incident,
-    LockGone,
-    Mark,
+    LockNotHeld,
     Proposal,
+    ProposalResult,
 )
-from syncpoint.coordinator.model import BranchId, Ending, Outcome, Verdict, Vote, VoteKind
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.model import BranchId, BranchOutcome, Outcome, Verdict, Vote, VoteKind
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.simulation.checkers import Violation
 from tests.simulation.network import NEVER
 from tests.simulation.resources import DOUBT, SESSION, STRANGER, Slot
@@ -77,7 +78,7 @@ class Driver:
     )
 
     def __init__(
-        self, process: Process, core: Transaction, deadline: float, once: bool = False
+        self, process: Process, core: TransactionStateMachine, deadline: float, once: bool = False
     ) -> None:
         self.process = process
         self.core = core
@@ -186,7 +187,7 @@ class Driver:
             slot.doubt = False
         self.post(Voted(slot.id, vote))
 
-    def carry(self, action: Carry) -> None:
+    def carry(self, action: CommitWithDecision) -> None:
         if not self._comes_to_propose():
             return
         slot = self.process.world.slots[action.branch.xid.branch]
@@ -232,7 +233,7 @@ class Driver:
         proposal = Proposal(self.core.id, action.decision, *beside)
         self.ask(process.log, process.log.propose, proposal, self._decided, action)
 
-    def _decided(self, action: Decide, answer: Answer | None) -> None:
+    def _decided(self, action: Decide, answer: ProposalResult | None) -> None:
         if answer is None:
             self._again(self.decide, action)
             return
@@ -251,14 +252,14 @@ class Driver:
         elif phase is Phase.UNKNOWN:
             world.count("S07 who slept with all votes in hand is refused below the horizon")
 
-    def read_answer(self, answer: Answer) -> Event:
+    def read_answer(self, answer: ProposalResult) -> Event:
         if isinstance(answer, BelowHorizon):
             self.refused_at = self.process.world.now
-            return Refused()
+            return ProposalRejected()
         if isinstance(answer, ClaimHeld):
-            return ClaimStands(answer.claim, answer.holder)
-        if isinstance(answer, LockGone):
-            return ClaimStands(answer.claim)
+            return ClaimConflict(answer.claim, answer.holder)
+        if isinstance(answer, LockNotHeld):
+            return ClaimConflict(answer.claim)
         record = answer.record
         return Decided(record.decision, record.ended, record.answer)
 
@@ -288,7 +289,7 @@ class Driver:
             self.gave_up = True
             self.wake()
             return
-        self.post(Answered(verdict, "the resource said so"))
+        self.post(ResourceDecided(verdict, "the resource said so"))
 
     def _ask_what_became(self, action: CommitOnePhase) -> None:
         slot = self.process.world.slots[action.branch.xid.branch]
@@ -306,7 +307,7 @@ class Driver:
             self._again(self.ask_last_resource, action)
             return
         self.out -= 1
-        self.post(Answered(verdict))
+        self.post(ResourceDecided(verdict))
 
     def record_answer(self, action: RecordAnswer) -> None:
         log = self.process.log
@@ -319,7 +320,7 @@ class Driver:
             self._again(self.record_answer, action)
             return
         self.out -= 1
-        self.post(Refused() if answer[0] is None else Resolved(answer[0]))
+        self.post(ProposalRejected() if answer[0] is None else Resolved(answer[0]))
 
     def commit(self, action: Commit) -> None:
         branch = action.branch
@@ -331,7 +332,7 @@ class Driver:
         request = (branch, self.process.log, STRANGER)
         self.ask(resource, resource.commit, request, self._committed, action)
 
-    def _committed(self, action: Commit, ending: Ending | None) -> None:
+    def _committed(self, action: Commit, ending: BranchOutcome | None) -> None:
         if ending is None:
             self._again(self.commit, action)
             return
@@ -360,7 +361,7 @@ class Driver:
                 self.process.disconnect(slot)
         return DOUBT if slot.doubt else SESSION
 
-    def _rolled_back(self, action: Rollback, ending: Ending | None) -> None:
+    def _rolled_back(self, action: Rollback, ending: BranchOutcome | None) -> None:
         if ending is None:
             self._again(self.roll_back, action)
             return
@@ -368,9 +369,9 @@ class Driver:
         self.post(Finished(action.branch.xid.branch, ending))
 
     def forget(self, action: Forget) -> None:
-        self.process.mark(Mark(self.core.id, action.branch))
+        self.process.mark(CompletionMark(self.core.id, action.branch))
 
-    def report(self, action: Report) -> None:
+    def report(self, action: ReportHeuristic) -> None:
         slot = self.process.world.slots[action.branch.xid.branch]
         incident = Incident(
             str(action.branch.xid),
@@ -382,7 +383,7 @@ class Driver:
         log = self.process.log
         self.ask(log, log.report, (incident, slot, NEVER), self._reported, action)
 
-    def _reported(self, action: Report, answer: bool | None) -> None:
+    def _reported(self, action: ReportHeuristic, answer: bool | None) -> None:
         if answer is None:
             self._again(self.report, action)
             return
@@ -393,12 +394,12 @@ class Driver:
 _START: dict[type, Callable[[Any, Action], None]] = {
     Prepare: lambda driver, action: driver.prepare(action),
     Decide: lambda driver, action: driver.decide(action),
-    Carry: lambda driver, action: driver.carry(action),
+    CommitWithDecision: lambda driver, action: driver.carry(action),
     CommitOnePhase: lambda driver, action: driver.commit_one_phase(action),
     AskLastResource: lambda driver, action: driver.ask_last_resource(action),
     RecordAnswer: lambda driver, action: driver.record_answer(action),
     Commit: lambda driver, action: driver.commit(action),
     Rollback: lambda driver, action: driver.roll_back(action),
     Forget: lambda driver, action: driver.forget(action),
-    Report: lambda driver, action: driver.report(action),
+    ReportHeuristic: lambda driver, action: driver.report(action),
 }

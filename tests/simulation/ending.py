@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.log.base import Record
+from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Outcome, TransactionId, Verdict
 from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Violation, has_begun
 from tests.simulation.clients import Client, Plan
@@ -104,7 +104,7 @@ def _nothing_is_left_open(world: World) -> None:
     for log in world.logs:
         incidents = {incident.gid for incident in log.register.incidents()}
         for record in log.register.scan(None, 1000).records:
-            assert isinstance(record, Record)
+            assert isinstance(record, DecisionRecord)
             waits = [b for b in record.decision.branches if b.id not in record.ended]
             if waits and all(str(branch.xid) in incidents for branch in waits):
                 continue
@@ -133,12 +133,12 @@ def _the_log_is_empty(world: World, newest: TransactionId) -> None:
         raise Violation("I6", f"{remains} is below the horizon and stays")
 
 
-def _remains(world: World, newest: TransactionId) -> Record | None:
+def _remains(world: World, newest: TransactionId) -> DecisionRecord | None:
     """A record that should have been forgotten and waits for no person."""
     for log in world.logs:
         incidents = {incident.gid for incident in log.register.incidents()}
         for record in log.register.scan(None, 1000, unfinished_only=False).records:
-            assert isinstance(record, Record)
+            assert isinstance(record, DecisionRecord)
             waits = [b for b in record.decision.branches if b.id not in record.ended]
             if record.transaction > newest or any(str(b.xid) in incidents for b in waits):
                 continue

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.log.base import (
-    Answer,
-    Attempt,
     BelowHorizon,
     ClaimHeld,
+    KeyAttempt,
     KeyState,
     Proposal,
+    ProposalResult,
 )
 from syncpoint.coordinator.model import ABORT, Claim, Outcome, TransactionId, Verdict
 from syncpoint.coordinator.protocol import Phase
@@ -100,7 +100,7 @@ class Caller(Client):
         self.expected = former
         self.ask(self.process.log.propose, Proposal(former, ABORT), self._settled)
 
-    def _settled(self, _: None, answer: Answer) -> None:
+    def _settled(self, _: None, answer: ProposalResult) -> None:
         if isinstance(answer, BelowHorizon):
             self.world.count("a key's former attempt is below the horizon")
             self.ask(self.process.log.read_key, self.claim, self._claim_read)
@@ -134,7 +134,7 @@ class Caller(Client):
         self.teller = self.world.parts.teller(driver, self.truth)
         self.world.started(self.truth, self.plan)
         self.process.later(self.plan.seconds, self.teller.deadline)
-        self.name = Attempt(driver.core.id, int(self.plan.seconds * 1000), self.process.member)
+        self.name = KeyAttempt(driver.core.id, int(self.plan.seconds * 1000), self.process.member)
         self.ask(self.process.log.name_attempt, (self.claim, self.name, former), self._named)
 
     def begin(self, process: Process) -> Driver | None:

@@ -10,20 +10,20 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.log.base import (
-    Answer,
-    Attempt,
     BelowHorizon,
+    CompletionMark,
+    DecisionRecord,
     Incident,
+    KeyAttempt,
     KeyState,
     LogIdentity,
-    Mark,
-    Page,
     Proposal,
-    Reading,
-    Record,
-    Resource,
-    Stands,
-    Unreadable,
+    ProposalResult,
+    ReadResult,
+    Recorded,
+    RecordPage,
+    RegisteredResource,
+    UndecodableRecord,
 )
 from syncpoint.coordinator.model import Claim, Decision, LogId, TransactionId, Verdict
 from tests.simulation.faults import KEY_RETENTION
@@ -69,19 +69,21 @@ class LogServer:
             return True
         return False
 
-    def propose(self, proposal: Proposal) -> Answer | None:
+    def propose(self, proposal: Proposal) -> ProposalResult | None:
         if self._refuses("a decision") or self._is_poisoned(proposal.transaction):
             return None
         answer = self.register.propose(proposal)
         self.world.checker.proposed(proposal, answer)
         if isinstance(answer, BelowHorizon):
             self.world.count("a proposal is refused below the horizon")
-        elif isinstance(answer, Stands) and not answer.ours:
+        elif isinstance(answer, Recorded) and not answer.created:
             self._count_loser(proposal.decision, answer.record.decision)
         if self.world.trace is not None:
             shown: object = answer
-            if isinstance(answer, Stands):  # without its set of ended branches, which has no order
-                shown = f"{answer.record.decision.verdict} stands, ours: {answer.ours}"
+            if isinstance(
+                answer, Recorded
+            ):  # without its set of ended branches, which has no order
+                shown = f"{answer.record.decision.verdict} stands, ours: {answer.created}"
             self.world.note(f"{self}: {proposal.decision.verdict} {proposal.transaction}: {shown}")
         return answer
 
@@ -100,33 +102,39 @@ class LogServer:
             self.world.note(f"{self}: answer {request[1]} for {request[0]}: {stands}")
         return (stands,)
 
-    def read(self, transaction: TransactionId) -> Reading:
+    def read(self, transaction: TransactionId) -> ReadResult:
         return self.register.read(transaction)
 
-    def read_many(self, transactions: Sequence[TransactionId]) -> list[Record | Unreadable | None]:
+    def read_many(
+        self, transactions: Sequence[TransactionId]
+    ) -> list[DecisionRecord | UndecodableRecord | None]:
         found = [self.register.read(transaction).record for transaction in transactions]
         return [None if record is None else self._as_read(record) for record in found]
 
-    def _as_read(self, record: Record | Unreadable) -> Record | Unreadable:
+    def _as_read(
+        self, record: DecisionRecord | UndecodableRecord
+    ) -> DecisionRecord | UndecodableRecord:
         if record.transaction in self.poisoned:
-            return Unreadable(record.transaction, "its bytes are damaged")
+            return UndecodableRecord(record.transaction, "its bytes are damaged")
         return record
 
     def read_key(self, claim: Claim) -> KeyState:
         return self.register.read_key(claim)
 
-    def name_attempt(self, request: tuple[Claim, Attempt, TransactionId | None]) -> KeyState | None:
+    def name_attempt(
+        self, request: tuple[Claim, KeyAttempt, TransactionId | None]
+    ) -> KeyState | None:
         if self._refuses("a key's name"):
             return None
         return self.register.name_attempt(*request)
 
-    def scan(self, after: TransactionId | None) -> Page:
+    def scan(self, after: TransactionId | None) -> RecordPage:
         page = self.register.scan(after, PAGE)
         if not self.poisoned:
             return page
-        return Page(tuple(self._as_read(each) for each in page.records), page.after)
+        return RecordPage(tuple(self._as_read(each) for each in page.records), page.after)
 
-    def finish(self, marks: Sequence[Mark]) -> bool | None:
+    def finish(self, marks: Sequence[CompletionMark]) -> bool | None:
         if self.full:
             return None
         self.register.finish([mark for mark in marks if mark.transaction not in self.poisoned])
@@ -160,7 +168,7 @@ class LogServer:
             self.register.swept(name, clear, swept_ms)
         return True
 
-    def resources(self, _: None) -> Sequence[Resource]:
+    def resources(self, _: None) -> Sequence[RegisteredResource]:
         return self.register.resources()
 
     def report(self, request: tuple[Incident, Slot, float]) -> bool | None:

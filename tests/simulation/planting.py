@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.protocol import RULES, Phase, Transaction
+from syncpoint.coordinator.protocol import RULES, Phase, TransactionStateMachine
 from tests.simulation.world import Parts
 
 
@@ -21,9 +21,9 @@ class Bug(NamedTuple):
 
 def mutant(
     rules: dict[tuple[Phase, type], Callable[..., Any]] | None = None, **methods: Any
-) -> type[Transaction]:
+) -> type[TransactionStateMachine]:
     """The real transaction with some rules replaced, by name or by place in the table."""
-    planted = type("Mutant", (Transaction,), {"__slots__": (), **methods})
+    planted = type("Mutant", (TransactionStateMachine,), {"__slots__": (), **methods})
     table = {pair: methods.get(rule.__name__, rule) for pair, rule in RULES.items()}
     table.update(rules or {})
 
@@ -37,7 +37,7 @@ def mutant(
     return planted
 
 
-def without(*pairs: tuple[Phase, type]) -> type[Transaction]:
+def without(*pairs: tuple[Phase, type]) -> type[TransactionStateMachine]:
     """The real transaction with holes in its table."""
     return mutant({pair: lambda transaction, event: _hole(transaction, event) for pair in pairs})
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.engine.sweep import Case
-from syncpoint.coordinator.log.base import Mark, Reading
-from syncpoint.coordinator.members.base import Beat, InFlight
+from syncpoint.coordinator.engine.sweep import RecoveryCase
+from syncpoint.coordinator.log.base import CompletionMark, ReadResult
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import Claim, MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.protocol import Phase, Published
 from tests.simulation import disasters
@@ -57,7 +57,7 @@ class Process:
         self.seen_horizon_at = 0.0
         self.latest_clock_ms = 0
         self._beats = 0
-        self._marks: list[Mark] = []
+        self._marks: list[CompletionMark] = []
         self._marking = False
 
     def __repr__(self) -> str:
@@ -97,7 +97,7 @@ class Process:
             self, self.log, self.log.read, self.created, self._horizon_learnt, None
         )
 
-    def _horizon_learnt(self, _: None, reading: Reading | None) -> None:
+    def _horizon_learnt(self, _: None, reading: ReadResult | None) -> None:
         if reading is None:
             self.later(0.1, self._learn_horizon)
             return
@@ -213,7 +213,7 @@ class Process:
         moved = self.horizon > self.created
         return id_time_ms(transaction) < id_time_ms(self.horizon) + (margin_ms if moved else 0)
 
-    def recover(self, case: Case) -> Driver:
+    def recover(self, case: RecoveryCase) -> Driver:
         """A driver for a transaction found by the sweep, to be told to abort."""
         core = self.world.parts.transaction.in_doubt(case.transaction, case.branches)
         driver = self.world.parts.driver(self, core, 0.0, True)
@@ -230,9 +230,9 @@ class Process:
         self.world.members[self.log.id][self.member] = (self._beat(), self, self.world.now)
         self.later(BEAT_INTERVAL, self.beat)
 
-    def _beat(self) -> Beat:
+    def _beat(self) -> Heartbeat:
         self._beats += 1
-        in_flight: list[InFlight] = []
+        in_flight: list[InFlightTransaction] = []
         if self.drivers:
             now = self.monotonic()
             for driver in list(self.drivers.values()):
@@ -241,12 +241,12 @@ class Process:
                 if driver.core.private and not driver.core.decided:
                     driver.post(Published())
                 left = max(driver.deadline - now, 0.0)
-                in_flight.append(InFlight(driver.core.id, left, driver.core.phase.value))
+                in_flight.append(InFlightTransaction(driver.core.id, left, driver.core.phase.value))
         clock_ms = self.wall_ms()
         self.latest_clock_ms = max(self.latest_clock_ms, clock_ms)
-        return Beat(clock_ms, self._beats, in_flight)
+        return Heartbeat(clock_ms, self._beats, in_flight)
 
-    def mark(self, mark: Mark) -> None:
+    def mark(self, mark: CompletionMark) -> None:
         """A finished mark: batched and lazy."""
         self._marks.append(mark)
         if not self._marking:
@@ -267,17 +267,17 @@ class Process:
             return
         world.network.call(self, self.log, self.log.finish, marks, self._marked, marks)
 
-    def _marked(self, marks: list[Mark], answer: bool | None) -> None:
+    def _marked(self, marks: list[CompletionMark], answer: bool | None) -> None:
         if answer is None:
             for mark in marks:
                 self.mark(mark)
 
 
-def alive(process: Process) -> dict[MemberId, Beat]:
+def alive(process: Process) -> dict[MemberId, Heartbeat]:
     """What the members port answers in this process; with faults it is late, or plainly wrong."""
     world = process.world
     now = world.now
-    found: dict[MemberId, Beat] = {}
+    found: dict[MemberId, Heartbeat] = {}
     for member, (beat, owner, beaten_at) in world.members[process.log.id].items():
         if world.members_linger:
             if now - beaten_at > world.members_linger:

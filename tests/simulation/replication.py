@@ -2,7 +2,7 @@
 
 `LogServer.register` stays the state that the standby has, which is what the checker counts as
 decided. Requests meanwhile run on a copy. Every wait for the standby is cancelled, so a request
-that wrote WAL takes effect there and fails. The product's `Continuity` determines whether a
+that wrote WAL takes effect there and fails. The product's `ContinuityChecker` determines whether a
 request that only found a record writes WAL too.
 """
 
@@ -11,25 +11,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.log.base import Stands
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.model import Home
+from syncpoint.coordinator.log.base import Recorded
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.model import LogLocation
 from syncpoint.coordinator.postgresql.continuity import ServerState
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
+from syncpoint.coordinator.postgresql.place import PostgresURL
 from syncpoint.coordinator.postgresql.statements import EMIT_MESSAGE
 from tests.simulation.network import WRITES
 
 if TYPE_CHECKING:
     from tests.simulation.logserver import LogServer
 
-PLACE = PostgreSQLPlace("", "simulated", lossless=True)
-SERVER = ServerState(1, 1, 150000, True, Home("simulated", 1, "true", "syncpoint.log"))
+PLACE = PostgresURL("", "simulated", lossless=True)
+SERVER = ServerState(1, 1, 150000, True, LogLocation("simulated", 1, "true", "syncpoint.log"))
 
 
 class IsolatedPrimary:
     """The primary of a log from the loss of its standby until that returns or is promoted."""
 
-    def __init__(self, log: LogServer, visible: Register) -> None:
+    def __init__(self, log: LogServer, visible: LogState) -> None:
         self.log = log
         self.visible = visible
         self.writes: list[tuple[Callable[[Any], Any], Any]] = []
@@ -47,7 +47,7 @@ class IsolatedPrimary:
             self.writes.append((operation, request))
         if name == "propose":
             answer = self.visible.propose(request)
-            if isinstance(answer, Stands) and answer.ours:
+            if isinstance(answer, Recorded) and answer.created:
                 self.decided.add(request.transaction)
                 self.log.world.count("a decision is visible but not replicated")
                 return None

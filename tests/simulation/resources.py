@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.events import ClaimStands, Decided, Event, NotRecorded
-from syncpoint.coordinator.log.base import ClaimHeld, Proposal, Stands
+from syncpoint.coordinator.events import ClaimConflict, Decided, Event, NotRecorded
+from syncpoint.coordinator.log.base import ClaimHeld, Proposal, Recorded
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Decision,
-    Ending,
-    EndingKind,
     Verdict,
     Vote,
     VoteKind,
@@ -41,9 +41,13 @@ VOTED_FULL = Vote(VoteKind.ABORTED, reason="no space left on device", retryable=
 VOTED_NO_SLOT = Vote(VoteKind.ABORTED, reason="maximum number of prepared transactions reached")
 VOTED_UNCONFIRMED = Vote(VoteKind.ABORTED, reason="no standby confirmed it", retryable=True)
 VOTED_GONE = Vote(VoteKind.ABORTED, reason="the session was gone", retryable=True)
-ROLLED_BACK = Ending(EndingKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
-HAZARD = Ending(EndingKind.HEURISTIC_HAZARD, "the name is unknown and no xid8 was recorded")
-PROMOTED = Ending(EndingKind.HEURISTIC_HAZARD, "the server was promoted since the branch voted")
+ROLLED_BACK = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
+HAZARD = BranchOutcome(
+    BranchOutcomeKind.HEURISTIC_HAZARD, "the name is unknown and no xid8 was recorded"
+)
+PROMOTED = BranchOutcome(
+    BranchOutcomeKind.HEURISTIC_HAZARD, "the server was promoted since the branch voted"
+)
 
 HANGS = object()
 """The answer of a server that keeps its caller waiting; it calls `answer` when it is released."""
@@ -221,7 +225,7 @@ class Resource:
             return NotRecorded(VOTED_GONE.reason)
         slot.carried = True
         answer = slot.log.propose(proposal)
-        if isinstance(answer, Stands) and answer.ours:
+        if isinstance(answer, Recorded) and answer.created:
             self._end(slot, COMMITTED)
             self.world.count("a branch commits together with the decision")
             return Decided(proposal.decision, frozenset((slot.id,)))
@@ -229,7 +233,7 @@ class Resource:
         self._end(slot, ABORTED)
         self.world.count("the log refuses a decision to the branch that carries it")
         if isinstance(answer, ClaimHeld):
-            return ClaimStands(answer.claim, answer.holder)
+            return ClaimConflict(answer.claim, answer.holder)
         return NotRecorded(VOTED_FULL.reason)
 
     def commit_one_phase(self, slot: Slot) -> Verdict | None:
@@ -275,7 +279,7 @@ class Resource:
 
     # The second phase, by anybody.
 
-    def commit(self, request: tuple[Branch, LogServer, str]) -> Ending | None:
+    def commit(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
         branch, log, _ = request
         slot = self.slots[branch.xid.branch]
         if slot.log is not log:
@@ -303,7 +307,7 @@ class Resource:
         self._end(slot, COMMITTED)
         return FINISHED
 
-    def rollback(self, request: tuple[Branch, LogServer, str]) -> Ending | None:
+    def rollback(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
         branch, log, manner = request
         slot = self.slots[branch.xid.branch]
         if slot.log is not log:
@@ -406,7 +410,7 @@ class LastResource(Resource):
     def disconnect(self, slot: Slot) -> None:
         """An open transaction of a dead producer stays open until somebody asks."""
 
-    def rollback(self, request: tuple[Branch, LogServer, str]) -> Ending | None:
+    def rollback(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
         slot = self.slots[request[0].xid.branch]
         if slot.state == WORKING:
             self._end(slot, ABORTED)

@@ -19,11 +19,11 @@ from syncpoint.coordinator.events import (
     Published,
     Rollback,
 )
-from syncpoint.coordinator.log.base import Incident, Reading
+from syncpoint.coordinator.log.base import Incident, ReadResult
 from syncpoint.coordinator.model import (
     FINISHED,
-    Ending,
-    EndingKind,
+    BranchOutcome,
+    BranchOutcomeKind,
     Outcome,
     TransactionId,
     Vote,
@@ -67,7 +67,7 @@ class Waiting:
         self.driver = driver
         self.action: Commit | Rollback | None = action
 
-    def take(self, ending: Ending | None) -> None:
+    def take(self, ending: BranchOutcome | None) -> None:
         action, self.action = self.action, None
         if isinstance(action, Rollback):  # what it did not reach is left to the service's sweep
             self.driver._rolled_back(action, ending or FINISHED)
@@ -79,7 +79,7 @@ class Waiting:
                 process, process.log, process.log.read, self.driver.core.id, self._read, action
             )
 
-    def _read(self, action: Commit, reading: Reading | None) -> None:
+    def _read(self, action: Commit, reading: ReadResult | None) -> None:
         """The service is away for now, or for good: its sweep may have done it meanwhile."""
         record = None if reading is None else reading.record
         if reading is not None and (record is None or action.branch.id in record.ended):
@@ -94,8 +94,10 @@ class Waiting:
         """The service's sweep may have found that a person is needed."""
         gid = str(action.branch.xid)
         found = [each for each in incidents or () if each.gid == gid]
-        kind = (found[0].kind or EndingKind.HEURISTIC_HAZARD) if found else None
-        self.driver._committed(action, None if kind is None else Ending(kind, found[0].evidence))
+        kind = (found[0].kind or BranchOutcomeKind.HEURISTIC_HAZARD) if found else None
+        self.driver._committed(
+            action, None if kind is None else BranchOutcome(kind, found[0].evidence)
+        )
 
 
 Order = tuple[Process, Commit | Rollback, Waiting | None, bool]
@@ -258,13 +260,13 @@ class RemoteClient(Client):
             service, slot.resource, end, request, self.obeyed, (service, waiting)
         )
 
-    def obeyed(self, context: tuple[Process, Waiting], ending: Ending | None) -> None:
+    def obeyed(self, context: tuple[Process, Waiting], ending: BranchOutcome | None) -> None:
         service, waiting = context
         if ending is not None and waiting is not None:
             answer = (waiting, ending)
             self.world.network.call(service, WIRE, self.ending_arrives, answer, _nothing, None)
 
-    def ending_arrives(self, answer: tuple[Waiting, Ending]) -> bool:
+    def ending_arrives(self, answer: tuple[Waiting, BranchOutcome]) -> bool:
         waiting, ending = answer
         waiting.driver.process.run(waiting.take, (ending,))
         return True

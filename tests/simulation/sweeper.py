@@ -11,11 +11,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.engine.sweep import Case, smallest_clock_ms
+from syncpoint.coordinator.engine.sweep import RecoveryCase, smallest_clock_ms
 from syncpoint.coordinator.events import AbortRequested
-from syncpoint.coordinator.log.base import Incident, Page, Record, Unreadable
-from syncpoint.coordinator.log.base import Resource as KnownResource
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.log.base import (
+    DecisionRecord,
+    Incident,
+    RecordPage,
+    RegisteredResource,
+    UndecodableRecord,
+)
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import Branch, MemberId, TransactionId
 from syncpoint.coordinator.protocol import Phase
 from tests.simulation.drivers import Driver
@@ -52,11 +57,11 @@ class Sweeper:
         self._reset()
 
     def _reset(self) -> None:
-        self.alive: Mapping[MemberId, Beat] = {}
+        self.alive: Mapping[MemberId, Heartbeat] = {}
         self.quarantined: frozenset[str] = frozenset()
         self.began_ms = 0
         self.found: dict[str, list[Branch]] = {}
-        self.records: dict[TransactionId, Record] = {}
+        self.records: dict[TransactionId, DecisionRecord] = {}
         self.unreadable: set[TransactionId] = set()
         self.waiting = 0
 
@@ -120,7 +125,7 @@ class Sweeper:
     def _read_records(self) -> None:
         self._ask(self.log.scan, None, self._records_read)
 
-    def _records_read(self, _: int, page: Page | None) -> None:
+    def _records_read(self, _: int, page: RecordPage | None) -> None:
         if page is None:
             self._rest()
             return
@@ -138,7 +143,9 @@ class Sweeper:
             return
         self._ask(self.log.read_many, list(missing), self._missing_read)
 
-    def _missing_read(self, _: int, found: Sequence[Record | Unreadable | None] | None) -> None:
+    def _missing_read(
+        self, _: int, found: Sequence[DecisionRecord | UndecodableRecord | None] | None
+    ) -> None:
         if found is None:
             self._rest()
             return
@@ -147,9 +154,9 @@ class Sweeper:
                 self.sort(record)
         self._step(self._judge)
 
-    def sort(self, record: Record | Unreadable) -> None:
+    def sort(self, record: DecisionRecord | UndecodableRecord) -> None:
         """A record that cannot be read parks its own transaction only."""
-        if isinstance(record, Unreadable):
+        if isinstance(record, UndecodableRecord):
             self.unreadable.add(record.transaction)
         else:
             self.records[record.transaction] = record
@@ -190,13 +197,13 @@ class Sweeper:
     def _in_sight(self, seen: list[Branch]) -> set[TransactionId]:
         return {branch.xid.transaction for branch in seen}
 
-    def _is_parked(self, record: Record) -> bool:
+    def _is_parked(self, record: DecisionRecord) -> bool:
         if not self.quarantined:
             return False
         left = [b for b in record.decision.branches if b.id not in record.ended]
         return bool(left) and all(str(branch.xid) in self.quarantined for branch in left)
 
-    def _drive(self, case: Case) -> None:
+    def _drive(self, case: RecoveryCase) -> None:
         process = self.process
         if case.transaction in process.drivers:
             self._case_done()
@@ -208,7 +215,7 @@ class Sweeper:
         driver.watcher = lambda: self._look(driver, case)
         driver.post(ABORT_FOUND)
 
-    def _look(self, driver: Driver, case: Case) -> None:
+    def _look(self, driver: Driver, case: RecoveryCase) -> None:
         if not driver.over:
             return
         driver.watcher = None
@@ -271,7 +278,7 @@ class Sweeper:
         marks = []
         for name, branches in self.found.items():
             clear = self.world.parts.clear_mark(
-                began_ms=self.began_ms,
+                started_ms=self.began_ms,
                 retention_ms=int(RETENTION * 1000),
                 alive=self.alive,
                 seen=self._unquarantined(branches),
@@ -295,7 +302,7 @@ class Sweeper:
         self.alive = alive(self.process)
         self._ask(self.log.resources, None, self._resources_read)
 
-    def _resources_read(self, _: int, resources: Sequence[KnownResource] | None) -> None:
+    def _resources_read(self, _: int, resources: Sequence[RegisteredResource] | None) -> None:
         if resources is None:
             self._rest()
             return

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.notes import LogNotes
-from syncpoint.coordinator.log.base import Unreadable, every_record
+from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Verdict, Xid
 from syncpoint.participants.kafka import ids
-from syncpoint.participants.kafka.cluster import Producer
-from syncpoint.participants.kafka.finishing import Finisher
-from syncpoint.participants.kafka.ids import Id, Ids
+from syncpoint.participants.kafka.cluster import ProducerIdAndEpoch
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
+from syncpoint.participants.kafka.ids import PooledTransactionalId, TransactionalIdPool
 from tests.support.kafka_ids import FOR_EVER_MS, Process, Village
 from tests.support.virtual import VirtualLoop, virtual
 
@@ -59,8 +59,8 @@ async def live(village: Village) -> None:
 async def check(village: Village) -> None:
     """Readers got what the log has committed, once, and nothing else; and ids were used again."""
     committed = set()
-    async for record in every_record(village.log, unfinished_only=False):
-        assert not isinstance(record, Unreadable)
+    async for record in scan_all_records(village.log, unfinished_only=False):
+        assert not isinstance(record, UndecodableRecord)
         if record.decision.verdict is Verdict.COMMIT:
             committed.add(record.transaction)
     ended = village.broker.ended
@@ -71,7 +71,7 @@ async def check(village: Village) -> None:
 
 
 def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ids, "EPOCH_MOST", EPOCH_MOST)
+    monkeypatch.setattr(ids, "MAX_EPOCH", EPOCH_MOST)
     village = Village(seed, EPOCH_MOST)
     monkeypatch.setattr(ids.random, "shuffle", village.random.shuffle)
     numbers = iter(range(10**6))
@@ -104,12 +104,12 @@ class Place:
         transaction = TransactionId(str(uuid7()))
         return Xid(self.village.log_id, process.member, transaction, BranchId(uuid7().hex[:16]))
 
-    async def take(self, process: Process) -> tuple[Xid, Id, Branch]:
+    async def take(self, process: Process) -> tuple[Xid, PooledTransactionalId, Branch]:
         """The branch as others find it in the log."""
         xid = self.new_xid(process)
-        taken = await process.ids.take(xid, FOR_EVER_MS, 5.0, None)
+        taken = await process.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
         assert taken is not None
-        return xid, taken, await process.finisher.located(Branch(xid, "events"))
+        return xid, taken, await process.finisher.with_token(Branch(xid, "events"))
 
     async def begin(self, process: Process) -> tuple[Xid, Branch]:
         xid, taken, branch = await self.take(process)
@@ -134,7 +134,7 @@ async def test_brokers_may_forget_an_id_that_rests(monkeypatch: pytest.MonkeyPat
     await place.village.open()
     process = place.village.start()
     xid, branch = await place.begin(process)
-    await process.finisher.roll_back(branch)
+    await process.finisher.rollback(branch)
     process.ids.release(xid.branch)
     await asyncio.sleep(8 * 86_400)
     place.village.broker.ids.clear()
@@ -153,7 +153,7 @@ async def test_a_late_end_of_a_branch_that_sent_nothing_ends_no_other(
     process.ids.release(xid.branch, is_unused=True)
     await asyncio.sleep(1)
     later, _ = await place.begin(process)
-    await other.finisher.roll_back(branch)
+    await other.finisher.rollback(branch)
     assert [each.open for each in place.village.broker.ids.values()] == [later.transaction]
 
 
@@ -161,7 +161,9 @@ async def _always(self: object, *arguments: Any, **options: Any) -> bool:
     return True
 
 
-async def _as_it_is(self: Ids, transactional_id: str, producer: Producer) -> Producer:
+async def _as_it_is(
+    self: TransactionalIdPool, transactional_id: str, producer: ProducerIdAndEpoch
+) -> ProducerIdAndEpoch:
     return producer
 
 
@@ -170,9 +172,13 @@ async def _never(self: object, *arguments: Any, **options: Any) -> bool:
 
 
 PLANTED: dict[str, tuple[type, str, Callable[..., Any]]] = {
-    "an id is taken over before its branch has ended": (LogNotes, "has_ended", _always),
-    "an id is taken over with the producer of the dead": (Ids, "_raised", _as_it_is),
-    "nobody looks whether an id was given on": (Finisher, "_is_given_on", _never),
+    "an id is taken over before its branch has ended": (LogBackedMetadata, "has_ended", _always),
+    "an id is taken over with the producer of the dead": (
+        TransactionalIdPool,
+        "_raised",
+        _as_it_is,
+    ),
+    "nobody looks whether an id was given on": (KafkaBranchCompleter, "_is_given_on", _never),
 }
 
 

@@ -15,11 +15,11 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import LockLost, LogUnavailable
 from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.locks.lock import AsyncLock, LockHome
-from syncpoint.coordinator.log.base import Attempt, KeyState, Proposal, Reading, Stands
-from syncpoint.coordinator.log.memory import MemoryLog, new_register
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.locks.lock import AsyncLock, LockCoordinator
+from syncpoint.coordinator.log.base import KeyAttempt, KeyState, Proposal, ReadResult, Recorded
+from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     Claim,
     Decision,
@@ -41,9 +41,9 @@ NAME = "stock"
 class World:
     """One log, one number that everybody adds to under the lock, and those that do."""
 
-    def __init__(self, seed: int, register: type[Register], compares: bool) -> None:
+    def __init__(self, seed: int, register: type[LogState], compares: bool) -> None:
         self.random = Random(seed)
-        self.register = register(new_register().identity)
+        self.register = register(new_log_state().identity)
         self.start_ms = self.register.identity.created_ms + 10 * HOUR_MS
         self.compares = compares
         self.greatest = self.number = self.added = 0
@@ -60,7 +60,7 @@ class World:
         self.greatest = max(self.greatest, token)
         return self.number
 
-    def named(self, attempt: Attempt) -> None:
+    def named(self, attempt: KeyAttempt) -> None:
         if not self.holders or self.holders[-1] != id_time_ms(attempt.transaction):
             self.holders.append(id_time_ms(attempt.transaction))
 
@@ -84,7 +84,7 @@ class Log(MemoryLog):
         return await super().read_key(claim)
 
     async def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         world = self._world
         await world.pause(0.05)
@@ -130,22 +130,24 @@ class Process:
         return TransactionId(id_floor(self.clock_ms)[:-12] + digits)
 
     def run_until_closed(self, work: Coroutine[Any, Any, None]) -> None:
-        taking.in_background(work)
+        taking.run_in_background(work)
 
     async def register_holder(self, seconds: float) -> None:
         """Every process is registered."""
 
-    async def find_holder(self, member: MemberId) -> Beat | None:
+    async def find_holder(self, member: MemberId) -> Heartbeat | None:
         await self.world.pause(0.01)
         wrong = self.world.random.random() < 0.02  # somebody living is taken for dead
-        return None if wrong else Beat(self.clock_ms, 1)
+        return None if wrong else Heartbeat(self.clock_ms, 1)
 
     async def work(self) -> None:
         world = self.world
         await self.log.open()
         for _ in range(ROUNDS):
             try:
-                async with AsyncLock(cast(LockHome, self), [NAME], TTL_SECONDS, 60.0) as lock:
+                async with AsyncLock(
+                    cast(LockCoordinator, self), [NAME], TTL_SECONDS, 60.0
+                ) as lock:
                     seen = world.arrive(lock.token)
                     await self._sleep()
                     world.arrive(lock.token)
@@ -167,11 +169,11 @@ class Process:
         proposal = Proposal(transaction, Decision(Verdict.COMMIT), locks=held)
         answer = await self.log.propose(proposal)
         named = self.world.register.read_key(held[0].claim).attempt
-        if isinstance(answer, Stands) and (named is None or named.transaction != held[0].ticket):
+        if isinstance(answer, Recorded) and (named is None or named.transaction != held[0].ticket):
             raise AssertionError("a former holder has committed")
 
 
-def run(seed: int, register: type[Register] = Register, *, compares: bool = True) -> None:
+def run(seed: int, register: type[LogState] = LogState, *, compares: bool = True) -> None:
     async def live() -> None:
         world = World(seed, register, compares)
         await asyncio.gather(*(Process(world, number).work() for number in range(PROCESSES)))
@@ -188,14 +190,14 @@ def test_nothing_is_lost_and_tokens_grow(seed: int) -> None:
     run(seed)
 
 
-class LocksIgnored(Register):
+class LocksIgnored(LogState):
     def propose(self, proposal: Proposal) -> Any:
         return super().propose(Proposal(proposal.transaction, proposal.decision))
 
 
-class NamesBlindly(Register):
+class NamesBlindly(LogState):
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         self._attempts[claim] = attempt
         return self.read_key(claim)
@@ -206,8 +208,8 @@ def _by_the_clock_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def _without_the_horizon(patch: pytest.MonkeyPatch) -> None:
-    async def read(self: Log, transaction: TransactionId) -> Reading:
-        return Reading(None, id_floor(0))
+    async def read(self: Log, transaction: TransactionId) -> ReadResult:
+        return ReadResult(None, id_floor(0))
 
     patch.setattr(Log, "read", read)
 
@@ -216,12 +218,12 @@ def _nothing(patch: pytest.MonkeyPatch) -> None:
     """The rest of the world is as it should be."""
 
 
-BUGS: dict[str, tuple[type[Register], bool, Callable[[pytest.MonkeyPatch], None]]] = {
-    "the resource compares no token": (Register, False, _nothing),
+BUGS: dict[str, tuple[type[LogState], bool, Callable[[pytest.MonkeyPatch], None]]] = {
+    "the resource compares no token": (LogState, False, _nothing),
     "the decision compares no lock": (LocksIgnored, True, _nothing),
     "a name is replaced blindly": (NamesBlindly, True, _nothing),
-    "a ticket is the clock's alone": (Register, True, _by_the_clock_alone),
-    "a forgotten name begins anew": (Register, True, _without_the_horizon),
+    "a ticket is the clock's alone": (LogState, True, _by_the_clock_alone),
+    "a forgotten name begins anew": (LogState, True, _without_the_horizon),
 }
 
 

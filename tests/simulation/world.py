@@ -12,10 +12,15 @@ from heapq import heappop, heappush
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.sweep import Case, Watch, clear_mark, horizon_candidate
-from syncpoint.coordinator.log.base import Incident, Reading
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.engine.sweep import (
+    InDoubtTracker,
+    RecoveryCase,
+    horizon_candidate,
+    low_watermark,
+)
+from syncpoint.coordinator.log.base import Incident, ReadResult
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     BranchId,
     MemberId,
@@ -26,8 +31,8 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
-from syncpoint.coordinator.postgresql.continuity import Continuity
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.postgresql.continuity import ContinuityChecker
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from syncpoint.participants.postgres.statements import VolatileXid
 from tests.simulation import clients, crossed, keys, services
 from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Checker, Truth, Violation
@@ -43,7 +48,7 @@ from tests.simulation.sweeper import Sweeper
 SKEW_MOST = 4.0
 
 
-def read_status(world: World, truth: Truth, reading: Reading) -> Status:
+def read_status(world: World, truth: Truth, reading: ReadResult) -> Status:
     """What `Coordinator.status` makes of a linearizable read."""
     if reading.record is None:
         return Status.FORGOTTEN if truth.id < reading.horizon else Status.UNDECIDED
@@ -56,10 +61,10 @@ def read_status(world: World, truth: Truth, reading: Reading) -> Status:
 class Parts(NamedTuple):
     """What a world is built of; a planted bug puts something else in one of the places."""
 
-    transaction: Any = Transaction
-    register: Any = Register
-    watch: Any = Watch
-    clear_mark: Any = clear_mark
+    transaction: Any = TransactionStateMachine
+    register: Any = LogState
+    watch: Any = InDoubtTracker
+    clear_mark: Any = low_watermark
     horizon_candidate: Any = horizon_candidate
     driver: Any = Driver
     teller: Any = clients.Teller
@@ -69,9 +74,9 @@ class Parts(NamedTuple):
     process: Any = Process
     resource: Any = Resource
     log: Any = LogServer
-    restore: Any = Register.raise_horizon
+    restore: Any = LogState.raise_horizon
     status: Any = read_status
-    continuity: Any = Continuity
+    continuity: Any = ContinuityChecker
     volatile_xid: Any = VolatileXid
 
 
@@ -115,7 +120,7 @@ class World:
         for log in self.logs:
             for resource in self.resources:
                 log.register.register(resource.name, resource.name, self.epoch_ms)
-        self.members: dict[str, dict[MemberId, tuple[Beat, Process, float]]] = {
+        self.members: dict[str, dict[MemberId, tuple[Heartbeat, Process, float]]] = {
             log.id: {} for log in self.logs
         }
         self.processes: list[Process] = []
@@ -228,7 +233,7 @@ class World:
             return "its transaction was older than the retention before anybody could know of it"
         return ""
 
-    def count_recovery(self, process: Process, case: Case) -> None:
+    def count_recovery(self, process: Process, case: RecoveryCase) -> None:
         transaction = case.transaction
         for other in self.processes:
             if other is not process and other.alive and transaction in other.drivers:

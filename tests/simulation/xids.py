@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from syncpoint.participants.postgres.statements import Greeting
+from syncpoint.participants.postgres.statements import PostgresServerInfo
 
 if TYPE_CHECKING:
     from tests.simulation.resources import Slot
@@ -33,6 +33,8 @@ class Xids:
         self.flush()
 
 
-def greeting(crashes: int) -> Greeting:
+def greeting(crashes: int) -> PostgresServerInfo:
     """Identify the server after so many backend crashes, which leave its postmaster running."""
-    return Greeting(False, 1, 1, "on", 100, "simulated", 1, 1, life=1, stats_reset_us=1 + crashes)
+    return PostgresServerInfo(
+        False, 1, 1, "on", 100, "simulated", 1, 1, incarnation=1, stats_reset_us=1 + crashes
+    )

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from syncpoint.coordinator.model import Branch, Ending, Vote
+from syncpoint.coordinator.model import Branch, BranchOutcome, Vote
 from syncpoint.participants.conformance import TrialTransaction, trial
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.postgres import query
@@ -24,7 +24,7 @@ async def working(
     participant: PostgreSQL,
 ) -> AsyncIterator[tuple[TrialTransaction, psycopg.AsyncConnection[Any]]]:
     """A transaction whose connection the block works on."""
-    opened = participant._open
+    opened = participant._manager
     assert opened is not None
     async with trial(opened.binding) as transaction:
         yield transaction, await participant.connection()
@@ -45,7 +45,7 @@ async def vote_after(participant: PostgreSQL, *statements: str) -> tuple[Branch,
     return Branch(branch.xid, participant.name, vote.token), vote
 
 
-async def until_ended(end: Callable[[], Awaitable[Ending]]) -> Ending:
+async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
     """Repeat as the engine does."""
     async with asyncio.timeout(WAIT_SECONDS_MAX):
         while True:

@@ -69,7 +69,7 @@ def page_of(
 def log_in(page: Page, token: str) -> None:
     """Give the page to log in a token, as a person does, and wait until that is over."""
     page.goto("/login")
-    page.get_by_label("Token").fill(token)
+    page.get_by_label("Token").import_keys(token)
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url(lambda url: "/login" not in url)
 

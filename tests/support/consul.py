@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.embedded.server import Server, Servers, free_ports
-from syncpoint.coordinator.runtime.files import cache_folder
+from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.runtime.files import cache_directory
 from tests.support.leading import wait_for_leader
 
 VARIABLE = "SYNCPOINT_CONSUL"
@@ -22,7 +22,7 @@ RELEASE = "1.7"
 _ANSWER_SECONDS_MAX = 2.0
 
 
-class ConsulServer(Server):
+class ConsulServer(ClusterNode):
     """One of `EmbeddedConsul`; `address` is where clients ask."""
 
     inner_ports: Sequence[int] = ()
@@ -44,7 +44,7 @@ class ConsulServer(Server):
         return self.knows_as_leader == f"127.0.0.1:{self.inner_ports[0]}"
 
 
-class EmbeddedConsul(Servers[ConsulServer]):
+class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
     """A cluster, of one server unless told otherwise."""
 
     def __init__(self, count: int = 1) -> None:
@@ -60,10 +60,10 @@ class EmbeddedConsul(Servers[ConsulServer]):
     def prepare(self) -> None:
         if self._program is None:
             named = os.environ.get(VARIABLE)
-            folder = None if named else conda.installed("consul", RELEASE, cache_folder())
+            folder = None if named else conda.ensure_installed("consul", RELEASE, cache_directory())
             self._program = Path(named) if named or folder is None else folder / "bin" / "consul"
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         ports = free_ports(5 * len(self.each))
         for server in self.each:
             server.port, *inner = (ports.pop() for _ in range(5))

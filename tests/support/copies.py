@@ -27,7 +27,7 @@ class BaseBackup(EmbeddedServer):
     def take(self) -> None:
         self._create()
 
-    def _make_data(self) -> None:
+    def _init_data_directory(self) -> None:
         self._run(
             "pg_basebackup", f"--dbname={self._origin.url()}?application_name={STANDBY}",
             f"--pgdata={self._data}", "--checkpoint=fast", "--no-sync", *self.options,

@@ -16,7 +16,7 @@ from typing import Any
 
 import httpx
 
-from syncpoint.coordinator.server.access.folder import AccessFolder
+from syncpoint.coordinator.server.access.folder import StateDirectory
 from syncpoint.coordinator.server.principal import Principal, Role
 
 SECONDS_MAX = 100.0
@@ -54,7 +54,7 @@ class Daemon:
         """A new token for it, as `syncpoint token create` makes one."""
         (folder,) = self._output.parent.glob("*.access")
         by = Principal("tests", Role.ADMIN, "terminal")
-        return AccessFolder(folder).create_token(by, name, role, days)[1]
+        return StateDirectory(folder).create_token(by, name, role, days)[1]
 
     @cached_property
     def reader(self) -> str:

@@ -46,7 +46,7 @@ class Place:
 
     async def look(self) -> None:
         """As the watcher does now and then."""
-        self.house.desk.watcher.sight = await self.house.desk.watcher._look()
+        self.house.desk.poller.latest = await self.house.desk.poller._poll()
 
     async def get(self, path: str, role: Role = Role.READER, **query: Any) -> httpx.Response:
         return await self.visitors[role].get(API + path, params=query)

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, Node
+from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
 from syncpoint.coordinator.embedded.etcd_program import OLD
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
 
 
 @pytest.fixture(scope="session")
@@ -72,9 +72,9 @@ def new_prefix() -> str:
 
 
 @asynccontextmanager
-async def connected(url: str, **options: Any) -> AsyncIterator[Etcd]:
+async def connected(url: str, **options: Any) -> AsyncIterator[EtcdStore]:
     """An open client in the block."""
-    client = Etcd(EtcdPlace.parse(url), **options)
+    client = EtcdStore(EtcdURL.parse(url), **options)
     await client.open()
     try:
         yield client
@@ -94,7 +94,7 @@ def refusal_to_open(url: str) -> str:
     return f"{type(caught.value).__name__}: {caught.value}"
 
 
-def administer(node: Node, path: str, *, token: str = "", **request: object) -> dict[str, Any]:
+def administer(node: EtcdNode, path: str, *, token: str = "", **request: object) -> dict[str, Any]:
     """What an operator does with etcdctl; `path` such as `auth/enable` is one of its JSON API.
 
     `token` is that of `auth/authenticate`, where users are asked for.

@@ -12,17 +12,17 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareTarget,
     Delete,
-    Deleted,
-    Found,
+    DeleteResult,
     Get,
-    Operation,
-    Performed,
+    GetResult,
+    KVOperation,
+    KVTransaction,
+    KVTransactionResult,
+    OperationResult,
     Put,
-    Reply,
-    Target,
-    Written,
+    PutResult,
 )
 
 _MESSAGES = """
@@ -93,7 +93,7 @@ def message(name: str) -> Any:
     return message_factory.GetMessageClass(found)
 
 
-def request_of(operation: Operation) -> Any:
+def request_of(operation: KVOperation) -> Any:
     """The message that asks for this operation."""
     match operation:
         case Get(key, end, limit, keys_only, count_only):
@@ -104,7 +104,7 @@ def request_of(operation: Operation) -> Any:
             return message("PutRequest")(key=key, value=value, lease=lease)
         case Delete(key, end):
             return message("DeleteRangeRequest")(key=key, range_end=end)
-        case Conditional(compares, then, otherwise):
+        case KVTransaction(compares, then, otherwise):
             return message("TxnRequest")(
                 compare=[_compare(each) for each in compares],
                 success=[_inside(each) for each in then],
@@ -112,18 +112,18 @@ def request_of(operation: Operation) -> Any:
             )
 
 
-def _inside(operation: Operation) -> Any:
-    names = {Get: "range", Put: "put", Delete: "delete_range", Conditional: "txn"}
+def _inside(operation: KVOperation) -> Any:
+    names = {Get: "range", Put: "put", Delete: "delete_range", KVTransaction: "txn"}
     name = f"request_{names[type(operation)]}"
     return message("RequestOp")(**{name: request_of(operation)})
 
 
 def _compare(compare: Compare) -> Any:
     names = {
-        Target.VERSION: "version",
-        Target.CREATED: "create_revision",
-        Target.MODIFIED: "mod_revision",
-        Target.VALUE: "value",
+        CompareTarget.VERSION: "version",
+        CompareTarget.CREATED: "create_revision",
+        CompareTarget.MODIFIED: "mod_revision",
+        CompareTarget.VALUE: "value",
     }
     return message("Compare")(
         key=compare.key,
@@ -134,10 +134,10 @@ def _compare(compare: Compare) -> Any:
     )
 
 
-def answer_of(reply: Reply, header: Any = None) -> Any:
+def answer_of(reply: OperationResult, header: Any = None) -> Any:
     """The message with which etcd answers so."""
     match reply:
-        case Found(pairs, count, more):
+        case GetResult(pairs, count, more):
             kvs = [
                 message("KeyValue")(
                     key=pair.key,
@@ -150,12 +150,17 @@ def answer_of(reply: Reply, header: Any = None) -> Any:
                 for pair in pairs
             ]
             return message("RangeResponse")(header=header, kvs=kvs, count=count, more=more)
-        case Written():
+        case PutResult():
             return message("PutResponse")(header=header)
-        case Deleted(count):
+        case DeleteResult(count):
             return message("DeleteRangeResponse")(header=header, deleted=count)
-        case Performed(succeeded, answers):
-            names = {Found: "range", Written: "put", Deleted: "delete_range", Performed: "txn"}
+        case KVTransactionResult(succeeded, answers):
+            names = {
+                GetResult: "range",
+                PutResult: "put",
+                DeleteResult: "delete_range",
+                KVTransactionResult: "txn",
+            }
             inside = message("ResponseHeader")(revision=5)
             responses = [
                 message("ResponseOp")(**{f"response_{names[type(each)]}": answer_of(each, inside)})

@@ -11,15 +11,15 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import PAGE
+from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.shared import claims, journals, saga_ids
-from syncpoint.coordinator.log.shared.layout import Layout, claim_name, record_value
+from syncpoint.coordinator.log.shared.layout import Keyspace, claim_name, record_value
 from syncpoint.coordinator.model import LOCKS, Claim, id_floor
-from syncpoint.coordinator.stores.operations import Conditional, Pair, Put
+from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, Put
 from syncpoint.coordinator.stores.optimistic import OptimisticStore
-from syncpoint.saga.forgetting import AT_ONCE
+from syncpoint.saga.forgetting import PURGE_BATCH_SIZE
 
 DAY_MS = 86_400_000
 LOCK_SEARCH = "search locks"
@@ -47,21 +47,23 @@ class History:
     def time_ms(self, item: int) -> int:
         return self.now_ms - 1000 - item * self.step_ms
 
-    def puts(self, items: range, layout: Layout, *, complete: bool) -> Iterator[Put]:
+    def puts(self, items: range, layout: Keyspace, *, complete: bool) -> Iterator[Put]:
         """Yield the keys of items; unless `complete`, without most that no job can list."""
         for item in items:
             at, name = self.time_ms(item), f"order-{item}"
             id, key = pack_transaction(id_floor(at)), claim_name(Claim("key", name))
             step = claim_name(step_claim(id_floor(at), "0", "work"))
-            yield Put(layout.runs.key(id), journals.run_value(name, "place", b"body", b""))
+            yield Put(layout.runs.key(id), journals.encode_run(name, "place", b"body", b""))
             yield Put(journals.entry_key(id, 0, layout), b"entry")
             yield Put(layout.claims.key(step), record_value(None, id))
             yield Put(layout.claims_by_age.key(id + key), b"")
-            yield Put(layout.attempts.key(key), claims.attempt_value(id, 1000, "0" * 16))
-            ended, ending = journals.ended(id, at, layout)
-            kept, gone = saga_ids.kept(f"old-{item}", id, "place", b"", at - 2 * DAY_MS, layout)
+            yield Put(layout.attempts.key(key), claims.encode_attempt(id, 1000, "0" * 16))
+            ended, ending = journals.build_end_puts(id, at, layout)
+            kept, gone = saga_ids.build_puts(
+                f"old-{item}", id, "place", b"", at - 2 * DAY_MS, layout
+            )
             yield gone
-            yield Put(layout.going.key(id), b"") if item < self.due else ending
+            yield Put(layout.active_runs.key(id), b"") if item < self.due else ending
             if complete:
                 yield from (kept, Put(layout.sagas.key(name.encode()), id))
                 yield Put(layout.claims.key(key), record_value(None, id))
@@ -77,10 +79,10 @@ async def write_in_bulk(log, puts: Iterable[Put]) -> None:
     async def write() -> None:
         while part := tuple(islice(remaining, store.limits.operations - 4)):
             if isinstance(store, OptimisticStore):
-                pairs = {put.key: Pair(put.key, put.value, 0, 0, 1) for put in part}
+                pairs = {put.key: KeyValue(put.key, put.value, 0, 0, 1) for put in part}
                 if await store._commit(dict.fromkeys(pairs), pairs, 60) is not None:
                     continue
-            await store.perform(Conditional(then=part), seconds=120)
+            await store.perform(KVTransaction(then=part), seconds=120)
 
     await asyncio.gather(write(), write())
 
@@ -142,28 +144,30 @@ def _jobs(log, history: History, kept: int):
 
     async def sweep() -> None:
         await log.incidents()
-        await log.scan(None, PAGE)
+        await log.scan(None, PAGE_SIZE)
         await log.resources()
         await log.raise_horizon(id_floor(history.now_ms))
 
     async def watch_sagas() -> None:
-        runs = (await log.sagas(None, PAGE)).runs
+        runs = (await log.sagas(None, PAGE_SIZE)).runs
         assert len(runs) == history.due
         assert not await log.grown({run.start.run: run.entries for run in runs})
 
     async def purge_keys() -> None:
-        await log.forget(PAGE, claims_before_ms=before_ms)
+        await log.forget(PAGE_SIZE, claims_before_ms=before_ms)
         assert (await log.read_key(Claim("key", f"order-{kept}"))).holder is None
 
     async def purge_sagas() -> None:
         total = 0
-        while count := await log.forget_sagas(AT_ONCE, ended_before_ms=before_ms):
+        while count := await log.forget_sagas(PURGE_BATCH_SIZE, ended_before_ms=before_ms):
             total += count
         assert (total, await log.oldest_run()) == (history.due, id_floor(history.time_ms(kept - 1)))
 
     async def purge_ids() -> None:
         total = 0
-        while count := await log.forget_ids(AT_ONCE, ended_before_ms=before_ms - 2 * DAY_MS):
+        while count := await log.forget_ids(
+            PURGE_BATCH_SIZE, ended_before_ms=before_ms - 2 * DAY_MS
+        ):
             total += count
         assert total == history.due
 
@@ -173,7 +177,7 @@ def _jobs(log, history: History, kept: int):
         "purge keys": purge_keys,
         "purge sagas": purge_sagas,
         "purge ids": purge_ids,
-        LOCK_SEARCH: lambda: log.attempts(LOCKS, "", PAGE),
+        LOCK_SEARCH: lambda: log.attempts(LOCKS, "", PAGE_SIZE),
     }
 
 

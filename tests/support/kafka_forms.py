@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import struct
 
-from syncpoint.participants.kafka.forms import BOOLEAN, INT8, INT16, INT32, INT64, TEXT, message
+from syncpoint.participants.kafka.forms import (
+    BOOLEAN,
+    INT8,
+    INT16,
+    INT32,
+    INT64,
+    TEXT,
+    define_message,
+)
 
-ALTER_CONFIGS = message(
+ALTER_CONFIGS = define_message(
     44,
     1,
     {
@@ -31,7 +39,7 @@ ALTER_CONFIGS = message(
         ],
     },
 )
-CREATE_ACLS = message(
+CREATE_ACLS = define_message(
     30,
     2,
     {
@@ -49,7 +57,7 @@ CREATE_ACLS = message(
     },
     {"throttle_time_ms": INT32, "results": [{"error_code": INT16, "error_message": TEXT}]},
 )
-WRITE_MARKERS = message(
+WRITE_MARKERS = define_message(
     27,
     1,
     {
@@ -74,7 +82,7 @@ WRITE_MARKERS = message(
         ]
     },
 )
-DELETE_RECORDS = message(
+DELETE_RECORDS = define_message(
     21,
     1,
     {
@@ -94,7 +102,7 @@ DELETE_RECORDS = message(
     },
     is_flexible=False,
 )
-DELETE_TOPICS = message(
+DELETE_TOPICS = define_message(
     20,
     1,
     {"topic_names": [TEXT], "timeout_ms": INT32},
@@ -102,7 +110,7 @@ DELETE_TOPICS = message(
     is_flexible=False,
 )
 _ENTITY = [{"entity_type": TEXT, "entity_name": TEXT}]
-ALTER_CLIENT_QUOTAS = message(
+ALTER_CLIENT_QUOTAS = define_message(
     49,
     1,
     {
@@ -119,7 +127,7 @@ ALTER_CLIENT_QUOTAS = message(
         "entries": [{"error_code": INT16, "error_message": TEXT, "entity": _ENTITY}],
     },
 )
-UPDATE_FEATURES = message(
+UPDATE_FEATURES = define_message(
     57,
     1,
     {

@@ -17,10 +17,16 @@ from typing import Any, cast
 import msgspec
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.notes import LogNotes
-from syncpoint.coordinator.log.base import Mark, Proposal, Stands, Unreadable, every_record
+from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.log.base import (
+    CompletionMark,
+    Proposal,
+    Recorded,
+    UndecodableRecord,
+    scan_all_records,
+)
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.members.base import Beat, Members
+from syncpoint.coordinator.members.base import Heartbeat, Membership
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,
@@ -33,11 +39,19 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding
-from syncpoint.participants.kafka.cluster import Cluster, Described, Producer
-from syncpoint.participants.kafka.finishing import BranchToken, Finisher, Written
-from syncpoint.participants.kafka.ids import Ids
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.participants.kafka.cluster import (
+    KafkaCluster,
+    ProducerIdAndEpoch,
+    TransactionDescription,
+)
+from syncpoint.participants.kafka.finishing import (
+    KafkaBranchCompleter,
+    KafkaBranchToken,
+    WrittenRange,
+)
+from syncpoint.participants.kafka.ids import TransactionalIdPool
+from syncpoint.participants.kafka.messages import KafkaRequest
 
 FOR_EVER_MS = 2**31 - 1
 _END = struct.Struct(">qh?")
@@ -46,14 +60,14 @@ _END = struct.Struct(">qh?")
 class State(msgspec.Struct):
     """What the coordinator knows of an id; `open` is whose records are in its transaction."""
 
-    producer: Producer
+    producer: ProducerIdAndEpoch
     before: int = -1
     state: str = "Empty"
     open: str = ""
 
 
 class Broker:
-    """In place of a `Cluster`. `epoch_most` is the last epoch of a producer id."""
+    """In place of a `KafkaCluster`. `epoch_most` is the last epoch of a producer id."""
 
     request_timeout = 5.0
 
@@ -69,7 +83,7 @@ class Broker:
     async def pause(self, seconds: float = 0.05) -> None:
         await asyncio.sleep(self._random.random() * seconds)
 
-    def write(self, transactional_id: str, producer: Producer, whose: str) -> bool:
+    def write(self, transactional_id: str, producer: ProducerIdAndEpoch, whose: str) -> bool:
         """AddPartitionsToTxn and Produce: the records are part of what is open, or refused."""
         found = self.ids[transactional_id]
         if found.producer != producer:
@@ -78,11 +92,13 @@ class Broker:
         found.state, found.open = "Ongoing", whose
         return True
 
-    def _new_producer(self) -> Producer:
+    def _new_producer(self) -> ProducerIdAndEpoch:
         self._producers += 1
-        return Producer(self._producers, 0)
+        return ProducerIdAndEpoch(self._producers, 0)
 
-    def end(self, name: str, producer_id: int, epoch: int, commit: bool) -> tuple[int, Producer]:
+    def end(
+        self, name: str, producer_id: int, epoch: int, commit: bool
+    ) -> tuple[int, ProducerIdAndEpoch]:
         """EndTxn v5: the code, and the producer that follows."""
         found = self.ids[name]
         now = found.producer
@@ -102,7 +118,7 @@ class Broker:
         if epoch == self._epoch_most:
             found.before, found.producer = producer_id, self._new_producer()
         else:
-            found.producer = Producer(producer_id, epoch + 1)
+            found.producer = ProducerIdAndEpoch(producer_id, epoch + 1)
         return 0, found.producer
 
     # What `Ids` and `Finisher` ask.
@@ -110,22 +126,26 @@ class Broker:
     async def features(self) -> Mapping[str, int]:
         return {"transaction.version": 2}
 
-    async def init_producer_id(self, name: str, timeout_ms: int, seconds: float = 0) -> Producer:
+    async def init_producer_id(
+        self, name: str, timeout_ms: int, seconds: float = 0
+    ) -> ProducerIdAndEpoch:
         assert name not in self.ids, "a late copy would abort what is open"
         await self.pause()
         self.ids[name] = State(self._new_producer())
         await self.pause()
         return self.ids[name].producer
 
-    async def describe(self, name: str, seconds: float | None = None) -> Described | None:
+    async def describe(
+        self, name: str, seconds: float | None = None
+    ) -> TransactionDescription | None:
         await self.pause()
         found = self.ids.get(name)
-        answer = found and Described(found.state, found.producer, FOR_EVER_MS, 0, ())
+        answer = found and TransactionDescription(found.state, found.producer, FOR_EVER_MS, 0, ())
         await self.pause()
         return answer
 
-    async def ask_coordinator(self, name: str, request: Request, seconds: float = 0) -> Any:
-        assert (request.form.key, request.form.version) == (26, 5)
+    async def ask_coordinator(self, name: str, request: KafkaRequest, seconds: float = 0) -> Any:
+        assert (request.codec.key, request.codec.version) == (26, 5)
         what = _END.unpack_from(request.content, request.content[0])
         await self.pause()
         code, producer = self.end(name, *what)
@@ -169,10 +189,10 @@ class Village:
     async def open(self) -> None:
         self.log_id = (await self.log.open()).id
 
-    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Beat]:
+    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         await self.broker.pause()
         return {
-            member: Beat(0, 1, reads_notes=True)
+            member: Heartbeat(0, 1, reads_notes=True)
             for member, each in self.processes.items()
             if each.lives and self.random.random() > 0.3
         }
@@ -181,11 +201,11 @@ class Village:
         return Process(self, MemberId(f"{len(self.processes):016x}"))
 
 
-class _Notes(LogNotes):
+class _Notes(LogBackedMetadata):
     """Everything takes a while."""
 
     def __init__(self, village: Village) -> None:
-        super().__init__(village.log, cast(Members, village))
+        super().__init__(village.log, cast(Membership, village))
         self._village = village
 
     async def read(self) -> Mapping[str, str]:
@@ -208,10 +228,10 @@ class Process:
         self.member = member
         self.lives = True
         village.processes[member] = self
-        cluster = cast(Cluster, village.broker)
-        binding = Binding(village.log_id, member, "village", notes=_Notes(village))
-        self.ids = Ids("events", cluster, binding)
-        self.finisher = Finisher("events", cluster, self.ids)
+        cluster = cast(KafkaCluster, village.broker)
+        binding = ParticipantBinding(village.log_id, member, "village", notes=_Notes(village))
+        self.ids = TransactionalIdPool("events", cluster, binding)
+        self.finisher = KafkaBranchCompleter("events", cluster, self.ids)
 
     async def transact(self) -> None:
         """One transaction, which may abort, and may lose its id to somebody else."""
@@ -219,7 +239,7 @@ class Process:
         transaction = TransactionId(str(uuid7()))
         branch_id = BranchId(f"{village.random.getrandbits(64):016x}")
         xid = Xid(village.log_id, self.member, transaction, branch_id)
-        taken = await self.ids.take(xid, FOR_EVER_MS, 5.0, None)
+        taken = await self.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
         if taken is None:
             return
         name, producer = taken.transactional_id, taken.producer
@@ -229,23 +249,23 @@ class Process:
             return
         is_written = broker.write(name, producer, transaction)
         await self._hesitate()
-        written = (Written("orders", 0, 0, 1),)
-        token = BranchToken(producer.producer_id, producer.epoch, written, (), name)
+        written = (WrittenRange("orders", 0, 0, 1),)
+        token = KafkaBranchToken(producer.producer_id, producer.epoch, written, (), name)
         branch = Branch(xid, "events", token.encode())
         commits = False
         if is_written and village.random.random() < 0.8:
             answer = await village.log.propose(
                 Proposal(transaction, Decision(Verdict.COMMIT, (branch,)))
             )
-            assert isinstance(answer, Stands)
+            assert isinstance(answer, Recorded)
             commits = answer.record.decision.verdict is Verdict.COMMIT
         await broker.pause(0.1)
         end = self.finisher.commit(branch, recent=True) if commits else None
-        assert await (end or self.finisher.roll_back(branch)) == FINISHED
+        assert await (end or self.finisher.rollback(branch)) == FINISHED
         self.ids.release(branch_id)
         await broker.pause(0.5)  # marks are lazy
         if commits:
-            await village.log.finish([Mark(transaction, branch_id)])
+            await village.log.finish([CompletionMark(transaction, branch_id)])
 
     async def _hesitate(self) -> None:
         """Sometimes for so long that others may take it for dead."""
@@ -258,18 +278,18 @@ class Process:
             if branch.xid.member in living:
                 continue
             answer = await log.propose(Proposal(branch.xid.transaction, ABORT))
-            assert isinstance(answer, Stands)
+            assert isinstance(answer, Recorded)
             named = {each.id: each for each in answer.record.decision.branches}
             if branch.id in named:
                 await self._commit(named[branch.id])
             else:
-                assert await self.finisher.roll_back(branch) == FINISHED
-        async for record in every_record(log):
-            assert not isinstance(record, Unreadable)
+                assert await self.finisher.rollback(branch) == FINISHED
+        async for record in scan_all_records(log):
+            assert not isinstance(record, UndecodableRecord)
             for branch in record.decision.branches:
                 if branch.xid.member not in living:
                     await self._commit(branch)
 
     async def _commit(self, branch: Branch) -> None:
         assert await self.finisher.commit(branch, recent=True) == FINISHED
-        await self.village.log.finish([Mark(branch.xid.transaction, branch.id)])
+        await self.village.log.finish([CompletionMark(branch.xid.transaction, branch.id)])

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from syncpoint.coordinator.embedded.server import free_ports
-from syncpoint.participants.kafka.cluster import Cluster
+from syncpoint.participants.kafka.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.java import find_java
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.support.kafka_forms import CREATE_ACLS
 
 PASSWORD = "for-tests"
@@ -71,11 +71,11 @@ def secured_broker(folder: Path) -> Iterator[Secured]:
 class _Brokers(Brokers):
     """One broker with three more ports, and one that nobody has."""
 
-    def _lay_out(self) -> None:
-        super()._lay_out()
+    def _configure(self) -> None:
+        super()._configure()
         self.more_ports = free_ports(4)
         secured, tls, astray, nowhere = self.more_ports
-        properties = self[0]._folder / "properties"
+        properties = self[0]._directory / "properties"
         text = properties.read_text()
         own = next(line for line in text.splitlines() if line.startswith("listeners="))
         more = f"SECURED://127.0.0.1:{secured},TLS://127.0.0.1:{tls},ASTRAY://127.0.0.1"
@@ -83,7 +83,7 @@ class _Brokers(Brokers):
         properties.write_text(text.replace(own, f"{own},{more}:{astray}") + advertised)
 
 
-async def allow(cluster: Cluster, kind: int, prefix: str, *operations: int) -> None:
+async def allow(cluster: KafkaCluster, kind: int, prefix: str, *operations: int) -> None:
     """Give the user `app` these rights on everything of that kind with that prefix.
 
     `cluster` is one over plain text.
@@ -91,7 +91,9 @@ async def allow(cluster: Cluster, kind: int, prefix: str, *operations: int) -> N
     wanted = [
         (kind, prefix, _PREFIXED, "User:app", "*", operation, _ALLOW) for operation in operations
     ]
-    (answer,) = await cluster.ask_every_broker(lambda: Request("CreateAcls", CREATE_ACLS, wanted))
+    (answer,) = await cluster.request_all_brokers(
+        lambda: KafkaRequest("CreateAcls", CREATE_ACLS, wanted)
+    )
     assert all(code == 0 for code, _ in answer.results), answer
 
 

@@ -15,9 +15,9 @@ from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import Channel
-from syncpoint.participants.kafka.cluster import Cluster
-from syncpoint.participants.kafka.location import Location
+from syncpoint.participants.kafka.channel import BrokerConnection
+from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.kafka import new_topic, read_committed, read_visible
@@ -63,8 +63,8 @@ class Store:
 
 async def id_in_use(events: Kafka, branch: Branch) -> str:
     """The transactional id of a branch of this process, once it has one."""
-    assert events._open is not None
-    used = events._open.ids._used
+    assert events._manager is not None
+    used = events._manager.id_pool._in_use
     await until(lambda: branch.id in used)
     return used[branch.id].transactional_id
 
@@ -77,9 +77,9 @@ def values(records: Sequence[Any]) -> set[str]:
 
 
 @asynccontextmanager
-async def cluster_of(servers: str) -> AsyncIterator[Cluster]:
+async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
     """The brokers, asked by the test itself."""
-    cluster = Cluster("test", Location.of("test", servers))
+    cluster = KafkaCluster("test", KafkaConnectionConfig.from_options("test", servers))
     await cluster.open()
     try:
         yield cluster
@@ -90,7 +90,7 @@ async def cluster_of(servers: str) -> AsyncIterator[Cluster]:
 async def ids_in(servers: str, *states: str) -> set[str]:
     """The transactional ids in these states, on all brokers."""
     async with cluster_of(servers) as cluster:
-        answers = await cluster.ask_every_broker(lambda: messages.list_transactions(states))
+        answers = await cluster.request_all_brokers(lambda: messages.list_transactions(states))
     return {name for answer in answers for name, *_ in answer.transaction_states}
 
 
@@ -126,11 +126,11 @@ class Requests:
         self.names: list[str] = []
 
     def watch(self, events: Kafka) -> None:
-        opened = events._open
+        opened = events._manager
         assert opened is not None
-        ask = opened.cluster.ask
+        ask = opened.cluster.request
 
-        async def watched(node: int, request: messages.Request, *rest: Any) -> Any:
+        async def watched(node: int, request: messages.KafkaRequest, *rest: Any) -> Any:
             self.names.append(request.name)
             return await ask(node, request, *rest)
 
@@ -140,20 +140,20 @@ class Requests:
             connection = connection_to(transactional_id)
             return None if connection is None else _Watched(connection, self.names)
 
-        opened.cluster.ask = watched  # type: ignore[method-assign]
+        opened.cluster.request = watched  # type: ignore[method-assign]
         opened.cluster.connection_to = watched_connection  # type: ignore[method-assign]
 
 
 class _Watched:
     """A connection that one request is sent on without a task."""
 
-    def __init__(self, connection: Channel, names: list[str]) -> None:
+    def __init__(self, connection: BrokerConnection, names: list[str]) -> None:
         self._connection = connection
         self._names = names
 
-    def ask(self, request: messages.Request, until: float) -> asyncio.Future[Any]:
+    def ask(self, request: messages.KafkaRequest, until: float) -> asyncio.Future[Any]:
         self._names.append(request.name)
-        return self._connection.ask(request, until)
+        return self._connection.send(request, until)
 
 
 class KafkaHarness:

@@ -8,7 +8,7 @@ from pathlib import Path
 import psycopg
 from psycopg import sql
 
-from syncpoint.coordinator.commands.demo.stage import Database
+from syncpoint.coordinator.commands.demo.stage import DemoDatabase
 from syncpoint.coordinator.commands.demo.transfer import MOVE
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
@@ -30,7 +30,7 @@ OLD_MS = 3_600_000
 
 def leave(
     config: Path,
-    *databases: Database,
+    *databases: DemoDatabase,
     account: int,
     amount: int = 1,
     commit: bool = False,
@@ -46,7 +46,7 @@ def leave(
 
 async def _leave(
     config: Path,
-    databases: tuple[Database, ...],
+    databases: tuple[DemoDatabase, ...],
     account: int,
     amount: int,
     commit: bool,
@@ -56,7 +56,7 @@ async def _leave(
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
         engine = coordinator.engine()
-        drawn = engine.draw()
+        drawn = engine.generate_id()
         ago_ms = OLD_MS if forgotten else 0
         transaction = TransactionId(id_floor(now_ms() - ago_ms)[:13] + drawn[13:])
         xids = [

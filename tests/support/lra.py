@@ -13,13 +13,13 @@ import httpx
 import msgspec
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.lra.keeper import Keeper
-from syncpoint.coordinator.server.access.entrance import Entrance
-from syncpoint.coordinator.server.access.folder import AccessFolder
-from syncpoint.coordinator.server.app import make_app
-from syncpoint.coordinator.server.desk import Desk
-from syncpoint.coordinator.server.health import Health
-from syncpoint.coordinator.server.lra import Interface
+from syncpoint.coordinator.lra.keeper import LRAManager
+from syncpoint.coordinator.server.access.entrance import Authenticator
+from syncpoint.coordinator.server.access.folder import StateDirectory
+from syncpoint.coordinator.server.app import create_app
+from syncpoint.coordinator.server.desk import APIContext
+from syncpoint.coordinator.server.health import HealthMonitor
+from syncpoint.coordinator.server.lra import LRACoordinatorAPI
 from syncpoint.coordinator.server.principal import Principal, Role
 
 SETTINGS = Settings(sweep_interval=0.05, beat_interval=0.05)
@@ -86,19 +86,19 @@ class Coordinating(httpx.AsyncClient):
     def __init__(self, folder: Path, log: str, **options: Any) -> None:
         codec = options.pop("payload_codec", None)
         self.coordinator = Coordinator(log, cluster="shop", settings=SETTINGS, payload_codec=codec)
-        access = AccessFolder(folder / "access")
+        access = StateDirectory(folder / "access")
         is_open = options.setdefault("is_open", True)
-        entrance = Entrance(access, open_lra=is_open, hosts=options.pop("hosts", ()))
-        self.interface = Interface(access.audit, proxied_hosts=entrance.hosts, **options)
-        desk = Desk(self.coordinator, Health(self.coordinator), access.audit)
+        entrance = Authenticator(access, open_lra=is_open, hosts=options.pop("hosts", ()))
+        self.interface = LRACoordinatorAPI(access.audit, proxied_hosts=entrance.hosts, **options)
+        desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), access.audit)
         self.access = access
-        self.app = make_app(desk, entrance, self.interface)
+        self.app = create_app(desk, entrance, self.interface)
         super().__init__(transport=httpx.ASGITransport(self.app), base_url=BASE, timeout=60)
 
     @property
-    def keeper(self) -> Keeper:
-        assert self.interface.keeper is not None
-        return self.interface.keeper
+    def keeper(self) -> LRAManager:
+        assert self.interface.manager is not None
+        return self.interface.manager
 
     def token(self, role: Role) -> dict[str, str]:
         by = Principal("tests", Role.ADMIN, "terminal")

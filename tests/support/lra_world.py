@@ -17,13 +17,13 @@ import msgspec
 from uuid_utils import uuid7
 
 from syncpoint import Settings
-from syncpoint.coordinator.engine.measures import Measures
+from syncpoint.coordinator.engine.measures import CoordinatorStats
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.answers import Answer
-from syncpoint.coordinator.lra.keeper import Keeper, run_of
-from syncpoint.coordinator.lra.model import LongRunningAction, Way
-from syncpoint.coordinator.lra.rules import Refused
+from syncpoint.coordinator.lra.answers import ParticipantResponse
+from syncpoint.coordinator.lra.keeper import LRAManager, parse_run_id
+from syncpoint.coordinator.lra.model import LongRunningAction, LRAOutcome
+from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.coordinator.model import MemberId, TransactionId
 from syncpoint.participants.lra.wire import Links
 
@@ -51,7 +51,7 @@ class World:
         random.seed(seed)
         self.log = MemoryLog()
         self.troubled = True
-        self.keepers: dict[MemberId, Keeper] = {}
+        self.keepers: dict[MemberId, LRAManager] = {}
         self.work: defaultdict[tuple[str, str], Work] = defaultdict(Work)
         self.told: dict[str, str] = {}
         self.wrong: list[str] = []
@@ -75,7 +75,7 @@ class World:
         engine = SimpleNamespace(
             log=self.log,
             member=member,
-            measures=Measures(),
+            measures=CoordinatorStats(),
             settings=Settings(),
             loop=asyncio.get_running_loop(),
             draw=lambda: TransactionId(str(uuid7())),
@@ -88,7 +88,7 @@ class World:
         )
         coordinator: Any = SimpleNamespace(engine=lambda: engine, log_url="memory:")
         caller: Any = self
-        keeper = self.keepers[member] = Keeper(coordinator, caller)
+        keeper = self.keepers[member] = LRAManager(coordinator, caller)
         keeper.start()
 
     def crash(self) -> None:
@@ -100,7 +100,7 @@ class World:
         for task in (*keeper._background, *self._calls.pop(member, ())):
             task.cancel()
 
-    async def ask_one(self, request: Callable[[Keeper], Awaitable[_T]]) -> _T:
+    async def ask_one(self, request: Callable[[LRAManager], Awaitable[_T]]) -> _T:
         """The answer of any daemon; who gets none asks another."""
         while True:
             member = self.chance.choice(sorted(self.keepers))
@@ -112,30 +112,32 @@ class World:
 
     # Participants, in the place of `Caller`.
 
-    async def ask(self, lra: LongRunningAction, number: int, what: str) -> Answer:
+    async def ask(self, lra: LongRunningAction, number: int, what: str) -> ParticipantResponse:
         """Requests and answers take their time, and some are lost."""
         await asyncio.sleep(self.chance.uniform(0, 0.2))
         if self.troubled and self.chance.random() < 0.15:
-            return Answer(0, why="the request is lost")
+            return ParticipantResponse(0, error="the request is lost")
         url = getattr(lra.participants[number].links, str(what))
         answer = self._serve(url.split("/")[3], lra, str(what))
         await asyncio.sleep(self.chance.uniform(0, 0.2))
         if self.troubled and self.chance.random() < 0.15:
-            return Answer(0, why="the answer is lost")
+            return ParticipantResponse(0, error="the answer is lost")
         return answer
 
-    def _serve(self, name: str, lra: LongRunningAction, what: str) -> Answer:
+    def _serve(self, name: str, lra: LongRunningAction, what: str) -> ParticipantResponse:
         work = self.work[name, lra.id]
         if what == "status":
             states = {"complete": "Completed", "compensate": "Compensated"}
-            return Answer(200, states.get(work.done[-1] if work.done else "", "Active"))
+            return ParticipantResponse(
+                200, states.get(work.done[-1] if work.done else "", "Active")
+            )
         if what == "after":
             work.heard = lra.status
         elif what != "forget":
             if work.done[-1:] == [what]:
                 self.wrong.append(f"{name} can tell its status, and was told to {what} twice")
             work.done = [*work.done, what]
-        return Answer(200)
+        return ParticipantResponse(200)
 
     # Clients.
 
@@ -143,7 +145,7 @@ class World:
         """One action with some participants, perhaps with another one inside it."""
         limit = 1_500 if self.chance.random() < 0.2 else 0
         begun = await self.ask_one(lambda keeper: keeper.begin(BASE, "shop", outer, limit))
-        run = run_of(begun.id)
+        run = parse_run_id(begun.id)
         for each in range(self.chance.randint(0, 3)):
             links = _links(f"p{each}")
             try:
@@ -153,15 +155,15 @@ class World:
                     )
                 )
                 self.work[f"p{each}", begun.id] = self.work[f"p{each}", begun.id]
-            except Refused:
+            except LRARequestError:
                 break  # its time is over
         if not outer and self.chance.random() < 0.6:
-            with suppress(Refused):
+            with suppress(LRARequestError):
                 await self.shop(number, begun.id)
         await asyncio.sleep(self.chance.uniform(0, 2))
         if outer and self.chance.random() < 0.3:
             return begun.id  # its parent ends it
-        way = self.chance.choice(list(Way))
+        way = self.chance.choice(list(LRAOutcome))
         ended = await self.ask_one(lambda keeper: keeper.end(run, way))
         if not outer and not ended.is_ending:
             self.told[begun.id] = ended.status
@@ -185,7 +187,7 @@ class World:
         found: dict[str, LongRunningAction] = {}
         while self.now < until and not (found and all(map(_has_ended, found.values()))):
             await asyncio.sleep(1)
-            found = {lra.id: lra async for lra in keeper.all(ended_too=True)}
+            found = {lra.id: lra async for lra in keeper.all(include_ended=True)}
         self.check(found)
         while self.keepers:
             self.crash()
@@ -213,7 +215,7 @@ class World:
 
 def _has_ended(lra: LongRunningAction) -> bool:
     """Or nobody got its id, since the daemon crashed that began it."""
-    return lra.is_over or (lra.way is None and not lra.participants)
+    return lra.is_finished or (lra.way is None and not lra.participants)
 
 
 def _links(name: str) -> Links:

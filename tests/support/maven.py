@@ -7,16 +7,16 @@ import shutil
 
 import pytest
 
-from syncpoint.coordinator.commands.bench.narayana import Narayana
+from syncpoint.coordinator.commands.bench.narayana import NarayanaBaseline
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.runtime.files import cache_folder
+from syncpoint.coordinator.runtime.files import cache_directory
 
 
 @pytest.fixture
 def narayana_made(monkeypatch: pytest.MonkeyPatch) -> None:
     """What the benchmark makes with Maven is there, so that a test hears nothing of it."""
     if shutil.which("mvn") is None:
-        programs = conda.installed("maven", "3.9", cache_folder()) / "bin"
+        programs = conda.ensure_installed("maven", "3.9", cache_directory()) / "bin"
         monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
         monkeypatch.delenv("JAVA_HOME", raising=False)
-    Narayana()
+    NarayanaBaseline()

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.log.shared.log import SharedLog
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.log.shared.log import KeyValueLog
 from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.stores.base import Limits, Origin
-from syncpoint.coordinator.stores.operations import Pair
-from syncpoint.coordinator.stores.optimistic import OptimisticStore, Seen
-from syncpoint.coordinator.stores.snapshot import Touched
+from syncpoint.coordinator.stores.base import StoreIdentity, StoreLimits
+from syncpoint.coordinator.stores.operations import KeyValue
+from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKey
+from syncpoint.coordinator.stores.snapshot import AccessSet
 
 
 class Shelf:
     """What clients of one store share."""
 
     def __init__(self) -> None:
-        self.pairs: dict[bytes, Pair] = {}
+        self.pairs: dict[bytes, KeyValue] = {}
         self.revision = 0
 
 
@@ -30,46 +30,48 @@ class OneOrigin:
 
 
 class MemoryStore(OptimisticStore):
-    limits = Limits(operations=64, each_counts=True)
+    limits = StoreLimits(operations=64, counts_every_key=True)
 
     def __init__(self, shelf: Shelf) -> None:
-        super().__init__(EtcdPlace(("nowhere:1",), "log"))
+        super().__init__(EtcdURL(("nowhere:1",), "log"))
         self._shelf = shelf
 
     async def open(self) -> None: ...
 
     async def close(self) -> None: ...
 
-    async def _look(self, found: Touched, seconds: float) -> Mapping[bytes, Seen]:
-        ranges = [*found.held, *((get.key, get.end) for get in found.shown)]
+    async def _read_snapshot(
+        self, found: AccessSet, seconds: float
+    ) -> Mapping[bytes, VersionedKey]:
+        ranges = [*found.locked_ranges, *((get.key, get.end) for get in found.range_reads)]
         return {
-            key: Seen(pair, pair.modified)
+            key: VersionedKey(pair, pair.modified)
             for key, pair in self._shelf.pairs.items()
             if key in found.keys or any(start <= key < end for start, end in ranges)
         }
 
-    async def _change(
+    async def _compare_and_write(
         self,
-        unchanged: Mapping[bytes, Seen | None],
-        changed: Mapping[bytes, Pair | None],
+        unchanged: Mapping[bytes, VersionedKey | None],
+        changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
         shelf = self._shelf
         assert len(unchanged) <= self.limits.operations, "a server refuses it"
         for key, seen in unchanged.items():
             now = shelf.pairs.get(key)
-            if (now and now.modified) != (seen and seen.mark):
+            if (now and now.modified) != (seen and seen.cas_version):
                 return None
         shelf.revision += 1
         for key, pair in changed.items():
             former = shelf.pairs.pop(key, None)
             if pair is not None:
                 created = former.created if former else shelf.revision
-                shelf.pairs[key] = Pair(key, pair.value, created, shelf.revision, 1)
+                shelf.pairs[key] = KeyValue(key, pair.value, created, shelf.revision, 1)
         return shelf.revision
 
 
-class OptimisticLog(SharedLog):
+class OptimisticLog(KeyValueLog):
     def __init__(self, shelf: Shelf) -> None:
         super().__init__("memory", "log")
         self._shelf = shelf
@@ -77,7 +79,7 @@ class OptimisticLog(SharedLog):
     def _connect(self) -> MemoryStore:
         return MemoryStore(self._shelf)
 
-    async def _look(self, keys: object) -> Origin:
+    async def _read_origin(self, keys: object) -> StoreIdentity:
         return OneOrigin()
 
     async def check(self, settings: object) -> LogCheck:

@@ -17,9 +17,14 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.server import START_SECONDS_MAX, Server, Servers, free_ports
+from syncpoint.coordinator.embedded.server import (
+    MAX_START_SECONDS,
+    ClusterNode,
+    EmbeddedCluster,
+    free_ports,
+)
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
 
 VARIABLE = "SYNCPOINT_PGBOUNCER"
 
@@ -32,7 +37,7 @@ def find_program() -> Path:
     if found := shutil.which("pgbouncer", path=folders):
         return Path(found)
     target = _unpacked()
-    with one_at_a_time(target.with_suffix(".lock")):
+    with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             try:
                 with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
@@ -45,14 +50,14 @@ def find_program() -> Path:
 
 
 def _unpacked() -> Path:
-    return cache_folder() / "pgbouncer-debian"
+    return cache_directory() / "pgbouncer-debian"
 
 
-class Pgbouncer(Servers[Server]):
+class Pgbouncer(EmbeddedCluster[ClusterNode]):
     """One pgbouncer in front of databases. `settings` are of its section [pgbouncer]."""
 
     def __init__(self, urls: Sequence[str], settings: Mapping[str, str] | None = None) -> None:
-        super().__init__("pgbouncer", [Server(self, 1)])
+        super().__init__("pgbouncer", [ClusterNode(self, 1)])
         self._databases = [conninfo_to_dict(url) for url in urls]
         self._settings = dict(settings or {})
         self._program: Path | None = None
@@ -67,9 +72,9 @@ class Pgbouncer(Servers[Server]):
     def prepare(self) -> None:
         self._program = self._program or find_program()
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         (self[0].port,) = free_ports(1)
-        folder = self[0]._folder
+        folder = self[0]._directory
         databases = [
             f"d{at} = host=127.0.0.1 port={each['port']} dbname={each['dbname']}"
             for at, each in enumerate(self._databases)
@@ -94,19 +99,19 @@ class Pgbouncer(Servers[Server]):
             "\n".join(["[databases]", *databases, "[pgbouncer]", *lines, ""])
         )
 
-    def _command(self, server: Server) -> Sequence[str]:
+    def _command(self, server: ClusterNode) -> Sequence[str]:
         assert self._program is not None
         libraries = {str(each.parent) for each in _unpacked().glob("usr/lib/*/*.so*")}
         path = f"LD_LIBRARY_PATH={os.pathsep.join(sorted(libraries))}"
         return ["env", *([path] if libraries else []), str(self._program), "ini"]
 
-    def _wait_until_ready(self, servers: Sequence[Server], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
         (server,) = servers
         while True:
             with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1.0):
                 return
             if not server.is_running or time.monotonic() > give_up:
                 raise ConfigurationError(
-                    f"pgbouncer does not serve within {START_SECONDS_MAX:g} s: {server.complaint()}"
+                    f"pgbouncer does not serve within {MAX_START_SECONDS:g} s: {server.complaint()}"
                 )
             time.sleep(0.01)

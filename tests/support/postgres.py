@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
-from syncpoint.coordinator.commands.servers import running
+from syncpoint.coordinator.commands.servers import run_servers
 from syncpoint.coordinator.participant import Participant
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -45,7 +45,7 @@ def new_server() -> EmbeddedServer:
 @pytest.fixture(scope="session")
 def postgres_servers() -> Iterator[tuple[EmbeddedServer, EmbeddedServer]]:
     """Two running servers; a test that stops one starts it again."""
-    with running(new_server(), new_server()) as (first, second):
+    with run_servers(new_server(), new_server()) as (first, second):
         yield first, second
 
 
@@ -59,7 +59,9 @@ def postgres_server(
 
 @pytest.fixture
 def database(postgres_server: EmbeddedServer) -> str:
-    """The url of the database `trial` on the first server, with the tables of `SCHEMA` as new."""
+    """The url of the database `trial` on the first server, with the tables of `DEFAULT_SCHEMA` as
+    new.
+    """
     return clean_database(postgres_server)
 
 

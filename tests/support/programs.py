@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_program import OLD, find_tool
+from syncpoint.coordinator.embedded.etcd_program import OLD, find_etcdctl
 from syncpoint.coordinator.errors import one_line
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.postgres.programs import find_programs
+from syncpoint.participants.postgres.programs import find_binaries
 from tests.released.dependencies import install_dependencies
 from tests.released.versions import COMMITS
 from tests.support import pgbouncer
@@ -25,16 +25,16 @@ from tests.support.zookeeper import EmbeddedZooKeeper
 WANTED: Mapping[str, Callable[[], object]] = {
     "etcd": EmbeddedEtcd().prepare,
     "the oldest etcd": EmbeddedEtcd(version=OLD).prepare,
-    "etcdctl": find_tool,
+    "etcdctl": find_etcdctl,
     "Consul": EmbeddedConsul().prepare,
     "ZooKeeper": EmbeddedZooKeeper().prepare,
     "Kafka": Brokers().prepare,
     "pgbouncer": pgbouncer.find_program,
     "nginx": Nginx("").prepare,
     "Caddy": Caddy("").prepare,
-    "PostgreSQL 13": partial(find_programs, 13),
-    "PostgreSQL 15": partial(find_programs, 15),
-    "PostgreSQL 18": partial(find_programs, 18),
+    "PostgreSQL 13": partial(find_binaries, 13),
+    "PostgreSQL 15": partial(find_binaries, 15),
+    "PostgreSQL 18": partial(find_binaries, 18),
     **{
         f"the dependencies of release {release.name}": partial(install_dependencies, release)
         for release in COMMITS

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
-from syncpoint.coordinator.model import Branch, Ending, Vote, Xid
-from syncpoint.coordinator.participant import Send
+from syncpoint.coordinator.model import Branch, BranchOutcome, Vote, Xid
+from syncpoint.coordinator.participant import SendRequest
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
@@ -17,7 +17,7 @@ IN_TIME = "SET lock_timeout = '5s';"
 """A test that has failed leaves branches behind, whose locks its cleaning must not wait for."""
 
 
-async def answer_to(send: Send) -> Any:
+async def answer_to(send: SendRequest) -> Any:
     """Send the request and wait for its answer."""
     answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     send(answer.set_result)
@@ -48,13 +48,13 @@ class AtOnce(PostgreSQL):
         AtOnce.went += 1
         return vote
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         send = self.commit_at_once(branch)
         ending = None if send is None else await answer_to(send)
         if ending is None:
             return await super().commit(branch)
         AtOnce.went += 1
-        assert isinstance(ending, Ending)
+        assert isinstance(ending, BranchOutcome)
         return ending
 
 
@@ -64,7 +64,7 @@ def watched(participant: PostgreSQL) -> Iterator[list[bool]]:
     went: list[bool] = []
     real = participant.prepare_at_once
 
-    def prepare_at_once(xid: Xid) -> Send | None:
+    def prepare_at_once(xid: Xid) -> SendRequest | None:
         send = real(xid)
         went.append(send is not None)
         return send
@@ -78,10 +78,10 @@ def watched(participant: PostgreSQL) -> Iterator[list[bool]]:
 
 def assert_at_rest(participant: PostgreSQL) -> None:
     """Nothing of any branch is left here: no work, no doubt, no slot, no connection that is out."""
-    opened = participant._open
+    opened = participant._manager
     assert opened is not None
-    assert (opened.by_branch, opened.in_doubt, opened.slots._holders) == ({}, {}, {})
-    assert opened.pool._slots == opened.pool.size and not opened.finisher._sent_to
+    assert (opened.branches, opened.in_doubt, opened.slots._holders) == ({}, {}, {})
+    assert opened.pool._free_slots == opened.pool.size and not opened.completer._in_flight
     assert opened._entries == {} and opened._transactions == {}
 
 

@@ -23,7 +23,7 @@ import msgspec
 
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Relay
-from syncpoint.participants.kafka.outbox_table import Row
+from syncpoint.participants.kafka.outbox_table import OutboxRow
 from tests.support.outbox import Shop
 
 ROOT = Path(__file__).parents[2]
@@ -78,7 +78,7 @@ class Relays:
 class WatchedRelay(Relay):
     """Says when a record has left."""
 
-    async def _send(self, row: Row) -> None:
+    async def _send(self, row: OutboxRow) -> None:
         await super()._send(row)
         failpoint.reach("sent", self)
 
@@ -86,9 +86,9 @@ class WatchedRelay(Relay):
 class DeletesFirst(WatchedRelay):
     """A planted bug: the rows are gone before their records are there."""
 
-    async def _round(self, rows: list[Row], rows_max: int) -> None:
+    async def _publish_batch(self, rows: list[OutboxRow], rows_max: int) -> None:
         async with self._coordinator.transaction():
-            rows += await self._take(rows_max)
+            rows += await self._take_rows(rows_max)
         async with self._coordinator.transaction():
             for row in rows:
                 await self._send(row)
@@ -97,16 +97,16 @@ class DeletesFirst(WatchedRelay):
 class DeletesAfter(WatchedRelay):
     """A planted bug: the records are there before their rows are gone."""
 
-    async def _round(self, rows: list[Row], rows_max: int) -> None:
+    async def _publish_batch(self, rows: list[OutboxRow], rows_max: int) -> None:
         with suppress(ZeroDivisionError):
             async with self._coordinator.transaction():
-                rows += await self._take(rows_max)
+                rows += await self._take_rows(rows_max)
                 _ = 1 // 0  # they are only to be looked at
         async with self._coordinator.transaction():
             for row in rows:
                 await self._send(row)
         async with self._coordinator.transaction():
-            await self._take(len(rows))
+            await self._take_rows(len(rows))
 
 
 KINDS = {"relay": WatchedRelay, "deletes first": DeletesFirst, "deletes after": DeletesAfter}

@@ -12,7 +12,7 @@ from syncpoint.coordinator.model import Branch
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.replies import Reply
+from syncpoint.participants.postgres.replies import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.postgres import SCHEMA, gids, new_database, query
@@ -59,12 +59,12 @@ class Place:
         finally:
             await participant.close()
 
-    async def ask(self, *statements: str) -> Reply:
+    async def ask(self, *statements: str) -> PostgresReply:
         """The answer to the last of the statements, each of which is sent whatever happens."""
         session = await ServerConnection.open(self.url)
         try:
             for statement in statements:
-                reply = await session.ask(statement.encode())
+                reply = await session.execute(statement.encode())
             return reply
         finally:
             session.close()

@@ -13,19 +13,24 @@ from contextlib import suppress
 from pathlib import Path
 
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.embedded.server import START_SECONDS_MAX, Server, Servers, free_ports
+from syncpoint.coordinator.embedded.server import (
+    MAX_START_SECONDS,
+    ClusterNode,
+    EmbeddedCluster,
+    free_ports,
+)
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import cache_folder
+from syncpoint.coordinator.runtime.files import cache_directory
 
 
-class ReverseProxy(Servers[Server]):
+class ReverseProxy(EmbeddedCluster[ClusterNode]):
     """One, with the text of a server in its configuration, in which `PORT` is where it listens."""
 
     program = ""
     release = ""
 
     def __init__(self, text: str) -> None:
-        super().__init__(self.program, [Server(self, 1)])
+        super().__init__(self.program, [ClusterNode(self, 1)])
         self._text = text
         self._path: Path | None = None
 
@@ -34,27 +39,27 @@ class ReverseProxy(Servers[Server]):
         if named := os.environ.get(variable):
             self._path = Path(named)
         else:
-            folder = conda.installed(self.program, self.release, cache_folder())
+            folder = conda.ensure_installed(self.program, self.release, cache_directory())
             self._path = folder / "bin" / self.program
 
     @abstractmethod
     def _whole(self, text: str) -> str:
         """The configuration file with this server in it."""
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         (server,) = self.each
         (server.port,) = free_ports(1)
         whole = self._whole(self._text.replace("PORT", str(server.port)))
-        (server._folder / "configuration").write_text(whole)
+        (server._directory / "configuration").write_text(whole)
 
-    def _wait_until_ready(self, servers: Sequence[Server], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
         for server in servers:
             while True:
                 with suppress(OSError), socket.create_connection(("127.0.0.1", server.port)):
                     break
                 if not server.is_running or time.monotonic() > give_up:
                     raise ConfigurationError(
-                        f"{self.program} does not serve after {START_SECONDS_MAX:g} s: "
+                        f"{self.program} does not serve after {MAX_START_SECONDS:g} s: "
                         f"{server.log_tail()}"
                     )
                 time.sleep(0.01)
@@ -73,8 +78,8 @@ class Nginx(ReverseProxy):
             f"events {{}}\nhttp {{\naccess_log off;\n{temporary}{text}\n}}\n"
         )
 
-    def _command(self, server: Server) -> Sequence[str]:
-        folder = str(server._folder)
+    def _command(self, server: ClusterNode) -> Sequence[str]:
+        folder = str(server._directory)
         return [str(self._path), "-e", "stderr", "-p", folder, "-c", "configuration"]
 
 
@@ -84,6 +89,6 @@ class Caddy(ReverseProxy):
     def _whole(self, text: str) -> str:
         return f"{{\nadmin off\npersist_config off\nauto_https disable_redirects\n}}\n{text}\n"
 
-    def _command(self, server: Server) -> Sequence[str]:
+    def _command(self, server: ClusterNode) -> Sequence[str]:
         command = [str(self._path), "run", "--config", "configuration", "--adapter", "caddyfile"]
-        return ["env", f"HOME={server._folder}", "XDG_DATA_HOME=", "XDG_CONFIG_HOME=", *command]
+        return ["env", f"HOME={server._directory}", "XDG_DATA_HOME=", "XDG_CONFIG_HOME=", *command]

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.testing import QUICK
-from syncpoint.saga.course import Course
+from syncpoint.saga.course import SagaJournalState
 from syncpoint.saga.journals import read_entries
 from syncpoint.testing import saga_clock
 
@@ -41,7 +41,7 @@ class Deploy:
     async def course(self):
         journal = self.sagas.engine().journal
         run = await journal.find_saga("t1")
-        return Course.read(await read_entries(journal, run.start.run))
+        return SagaJournalState.from_entries(await read_entries(journal, run.start.run))
 
     async def taken_over(self):
         """Wait until this process runs the saga, or the saga is parked or has ended."""

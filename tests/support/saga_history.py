@@ -11,10 +11,18 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.saga.dialogue import Abandoned, Answer, Asked, Outcome, SleepAsked, StepAsked, Woken
+from syncpoint.saga.dialogue import (
+    AbandonCommand,
+    CommandResponse,
+    FunctionOutcome,
+    SagaCommand,
+    StepCommand,
+    TimerCommand,
+    TimerElapsed,
+)
 from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.model import DeclaredError, GivenUp, Result, StepFailure, StepId
-from syncpoint.saga.replay import Run
+from syncpoint.saga.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
+from syncpoint.saga.replay import FunctionRunner
 from syncpoint.saga.step import StepFunction
 
 BEGAN_MS = 1_700_000_000_000
@@ -23,9 +31,9 @@ BEGAN_MS = 1_700_000_000_000
 class Turn(NamedTuple):
     """An answer, and what the function asked for before it came."""
 
-    asked: tuple[Asked, ...]
+    asked: tuple[SagaCommand, ...]
     key: StepId
-    answer: Answer
+    answer: CommandResponse
     clock_ms: int
 
 
@@ -42,23 +50,23 @@ class History:
         arguments: bytes,
         steps: dict[str, StepFunction[..., Any, Any]],
         recorded: Sequence[Turn] = (),
-        run_type: type[Run] = Run,
+        run_type: type[FunctionRunner] = FunctionRunner,
     ) -> None:
         """Raises `Changed` naming what was recorded and what came instead."""
         self.turns: list[Turn] = []
-        self.asked: list[Asked] = []
+        self.asked: list[SagaCommand] = []
         """All that was ever asked for."""
         self._steps = steps
-        self._open: dict[StepId, Asked] = {}
+        self._open: dict[StepId, SagaCommand] = {}
         self._given_up: set[StepId] = set()
         self._run = run_type(saga, arguments, "run")
-        self._latest = self._take(self._run.begin(BEGAN_MS))
+        self._latest = self._take(self._run.start(BEGAN_MS))
         for turn in recorded:
             self._compare(turn)
             self._answer(turn.key, turn.answer, turn.clock_ms)
 
     @property
-    def outcome(self) -> Outcome | None:
+    def outcome(self) -> FunctionOutcome | None:
         return self._run.outcome
 
     def go_on(self, chance: Random, turns: int = 10_000) -> History:
@@ -74,33 +82,33 @@ class History:
     def drop(self) -> None:
         self._run.drop()
 
-    def _any_answer(self, key: StepId, chance: Random) -> Answer:
+    def _any_answer(self, key: StepId, chance: Random) -> CommandResponse:
         asked = self._open[key]
-        if isinstance(asked, SleepAsked):
-            return Woken()
-        assert isinstance(asked, StepAsked)
+        if isinstance(asked, TimerCommand):
+            return TimerElapsed()
+        assert isinstance(asked, StepCommand)
         if key in self._given_up and not asked.kind.retriable:
-            return GivenUp()
+            return StepAbandoned()
         step = self._steps[asked.name]
         if asked.kind.retriable or chance.random() < 0.7:
-            return Result(step.result.encode(f"{chance.randrange(100)}"))
+            return StepResult(step.result.encode(f"{chance.randrange(100)}"))
         if chance.random() < 0.5:
             return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
         return StepFailure("OSError", "gone")
 
-    def _answer(self, key: StepId, answer: Answer, clock_ms: int) -> None:
+    def _answer(self, key: StepId, answer: CommandResponse, clock_ms: int) -> None:
         self.turns.append(Turn(self._latest, key, answer, clock_ms))
         del self._open[key]
-        self._latest = self._take(self._run.answer(key, answer, clock_ms))
+        self._latest = self._take(self._run.resume(key, answer, clock_ms))
 
-    def _take(self, asked: list[Asked]) -> tuple[Asked, ...]:
+    def _take(self, asked: list[SagaCommand]) -> tuple[SagaCommand, ...]:
         self.asked += asked
         for each in asked:
             match each:
-                case StepAsked(key) | SleepAsked(key):
+                case StepCommand(key) | TimerCommand(key):
                     self._open[key] = each
-                case Abandoned(key):
-                    if isinstance(self._open[key], SleepAsked):
+                case AbandonCommand(key):
+                    if isinstance(self._open[key], TimerCommand):
                         del self._open[key]
                     else:
                         self._given_up.add(key)

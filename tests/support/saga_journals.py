@@ -12,15 +12,15 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.saga import codec
 from syncpoint.saga.model import (
-    Done,
-    Entry,
+    JournalEntry,
     JournalEvent,
-    Kind,
-    Owner,
-    Result,
-    Started,
+    OwnerChanged,
+    SagaFinished,
     StepId,
-    Token,
+    StepPolicy,
+    StepResult,
+    StepStarted,
+    WriterToken,
 )
 
 OWNER = MemberId("a" * 16)
@@ -37,7 +37,9 @@ class JournalFile:
     def write(self, saga: str, *events: JournalEvent | tuple[JournalEvent, ...]) -> RunId:
         """A saga that its owner has taken, and these entries, of one event or of several."""
         run = RunId(str(uuid_utils.uuid7()))
-        asyncio.run(self._write(SagaStart(saga, run, "place_order"), (Owner(OWNER), *events)))
+        asyncio.run(
+            self._write(SagaStart(saga, run, "place_order"), (OwnerChanged(OWNER), *events))
+        )
         return run
 
     async def _write(
@@ -48,11 +50,13 @@ class JournalFile:
         try:
             await log.start_saga(start)
             for number, events in enumerate(entries):
-                entry = Entry(
-                    Token("b" * 16), now_ms(), events if isinstance(events, tuple) else (events,)
+                entry = JournalEntry(
+                    WriterToken("b" * 16),
+                    now_ms(),
+                    events if isinstance(events, tuple) else (events,),
                 )
-                last = isinstance(entry.events[-1], Done)
-                data = codec.encode(entry, run=start.run, number=number)
+                last = isinstance(entry.events[-1], SagaFinished)
+                data = codec.encode_entry(entry, run=start.run, number=number)
                 ended_ms = entry.clock_ms if last else None
                 assert await log.append(start.run, number, data, ended_ms=ended_ms) == data
         finally:
@@ -70,18 +74,18 @@ class JournalFile:
             assert found is not None
             run = found.start.run
             data = await log.entries(run, 0, 1000)
-            entries = [codec.decode(each, run=run, number=n) for n, each in enumerate(data)]
+            entries = [codec.decode_entry(each, run=run, number=n) for n, each in enumerate(data)]
             return [event for entry in entries for event in entry.events]
         finally:
             await log.close()
 
 
-def started(name: str, arguments: bytes = b'{"order":"42"}', **kind: bool) -> Started:
-    """A step of that name begins; `kind` as for `Kind`, by default it can be compensated."""
-    return Started(
-        StepId(f"{name}:1:0"), name, arguments, Kind(**(kind or {"compensatable": True}))
+def started(name: str, arguments: bytes = b'{"order":"42"}', **kind: bool) -> StepStarted:
+    """A step of that name begins; `kind` as for `StepPolicy`, by default it can be compensated."""
+    return StepStarted(
+        StepId(f"{name}:1:0"), name, arguments, StepPolicy(**(kind or {"compensatable": True}))
     )
 
 
-def returned(value: bytes = b'"r-1"') -> Result:
-    return Result(value)
+def returned(value: bytes = b'"r-1"') -> StepResult:
+    return StepResult(value)

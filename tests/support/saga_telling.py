@@ -5,52 +5,52 @@ from __future__ import annotations
 from typing import Any
 
 from syncpoint.saga.dialogue import (
-    Arrived,
-    EventAsked,
-    Raised,
-    Returned,
-    SleepAsked,
-    StepAsked,
-    VersionAsked,
-    Woken,
+    EventCommand,
+    EventDelivered,
+    FunctionRaised,
+    FunctionReturned,
+    StepCommand,
+    TimerCommand,
+    TimerElapsed,
+    VersionCommand,
 )
 from syncpoint.saga.events import (
-    Append,
-    Begin,
-    Call,
-    Close,
-    Closed,
-    EntryStands,
-    NotNow,
-    Opened,
-    Reply,
-    StepAnswered,
+    ActivationCompleted,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    ReportOutcome,
+    ResumeFunction,
+    StartFunction,
+    StepFenced,
     StopChild,
-    Tell,
-    Turned,
 )
 from syncpoint.saga.model import (
-    Awaited,
+    AttemptFailed,
+    AttemptRetried,
     ChildEnded,
     ChildLinked,
-    Compensating,
     CompensationEnded,
     CompensationStarted,
     DeclaredError,
-    Done,
-    Ended,
-    Failed,
-    GivenUp,
-    Operation,
-    Parked,
-    Received,
-    Resting,
-    Result,
-    Retried,
-    Sent,
-    Slept,
-    Started,
+    EventAwaited,
+    EventReceived,
+    EventSent,
+    OperationKind,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    StepAbandoned,
+    StepEnded,
     StepFailure,
+    StepResult,
+    StepStarted,
+    TimerFired,
     TimersSet,
 )
 
@@ -61,108 +61,108 @@ EPOCH_MS = 1_760_000_000_000
 def tell(value: Any) -> str:
     """An event, an action, or a part of one."""
     match value:
-        case Started(step, attempt=attempt):
+        case StepStarted(step, attempt=attempt):
             return f"Started {step}" + _in(attempt)
-        case Retried(step, operation, attempt):
+        case AttemptRetried(step, operation, attempt):
             return f"Retried {_of(step, operation)}" + _in(attempt)
-        case Failed(step, operation, failure, counts):
+        case AttemptFailed(step, operation, failure, counts):
             is_outage = isinstance(failure, StepFailure) and not counts
             return f"Failed {_of(step, operation)} {tell(failure)}{', an outage' * is_outage}"
-        case Ended(step, answer):
+        case StepEnded(step, answer):
             return f"Ended {step} {tell(answer)}"
-        case Compensating(cause):
+        case SagaCompensating(cause):
             return f"Compensating for {cause.error or cause.step} {cause.message}".rstrip()
         case CompensationStarted(step, result, attempt):
             return f"CompensationStarted {step} {_known(result)}" + _in(attempt)
         case CompensationEnded(step, needed):
             return f"CompensationEnded {step}" + ("" if needed else ", it never happened")
-        case Awaited(event, name):
+        case EventAwaited(event, name):
             return f"Awaited {event}, for {name}"
-        case Sent(name, key, value, by):
+        case EventSent(name, key, value, by):
             return f"Sent {name} {key} {value.decode()} by {by}"
-        case Received(event, sent):
+        case EventReceived(event, sent):
             return f"Received {event}, {' '.join(sent)}"
-        case Arrived(sent, value):
+        case EventDelivered(sent, value):
             return f"{' '.join(sent)} arrived: {value.decode()}"
-        case Resting(events, until_ms):
+        case SagaIdle(events, until_ms):
             until = [] if until_ms is None else [f"{(until_ms - EPOCH_MS) / 1000:g} s"]
             return f"Resting until {' or '.join([*events, *until])}"
-        case Parked(reason):
+        case SagaParked(reason):
             return f"Parked: {reason}"
-        case Done(state, result, cause, skipped):
+        case SagaFinished(state, result, cause, skipped):
             left = [f", {each.step} skipped by {each.by}: {each.reason}" for each in skipped]
             why = "" if cause is None else f"for {cause.error or cause.step}"
             return f"Done {state} {result.decode()}{why}{''.join(left)}".rstrip()
-        case Result(result):
+        case StepResult(result):
             return result.decode()
         case DeclaredError(error):
             return f"declares {error.decode()}"
         case StepFailure(error, message):
             return f"raises {error} {message}".rstrip()
-        case GivenUp():
+        case StepAbandoned():
             return "given up"
-        case Returned(result):
+        case FunctionReturned(result):
             return f"returns {result.decode()}".rstrip()
-        case Raised(cause):
+        case FunctionRaised(cause):
             return f"raises {cause.error or cause.step} {cause.message}".rstrip()
-        case StepAsked(step):
+        case StepCommand(step):
             return f"step {step}"
-        case SleepAsked(sleep, seconds):
+        case TimerCommand(sleep, seconds):
             return f"{sleep} for {seconds:g} s"
-        case EventAsked(event, name):
+        case EventCommand(event, name):
             return f"{event} for {name}"
-        case VersionAsked(_, name, newest):
+        case VersionCommand(_, name, newest):
             return f"version {name}, newest {newest}"
     return _tell_more(value)
 
 
 def _tell_more(value: Any) -> str:
     match value:
-        case Slept(sleep, clock_ms):
+        case TimerFired(sleep, clock_ms):
             return f"Slept {sleep} {clock_ms}"
         case TimersSet(turn, timers):
             shown = ", ".join(f"{timer.kind} {timer.duration_ms / 1000:g} s" for timer in timers)
             return f"TimersSet in turn {turn}: {shown}"
-        case Woken(is_early):
+        case TimerElapsed(is_early):
             return "Woken early" if is_early else "Woken"
-        case Opened(entries):
+        case JournalLoaded(entries):
             return f"Opened with {len(entries)} entries"
-        case Turned(asked, outcome):
+        case ActivationCompleted(asked, outcome):
             parts = [tell(each) for each in asked] + ([tell(outcome)] if outcome else [])
             return f"Turned: {', '.join(parts) or 'waits'}"
-        case StepAnswered(step, operation, answer, _, counts):
+        case CallCompleted(step, operation, answer, _, counts):
             outage = "" if counts else ", an outage"
             return f"Answered {_of(step, operation)} {tell(answer)}{outage}"
-        case NotNow(step, operation):
+        case CallDeferred(step, operation):
             return f"Not now {_of(step, operation)}"
-        case Closed(step, operation, result):
+        case StepFenced(step, operation, result):
             return f"Closed {_of(step, operation)} {_known(result, 'never happened')}"
-        case EntryStands(number, entry):
+        case EntryRecorded(number, entry):
             return f"Stands {number} by {entry.token[-4:]}"
-        case Append(number, events):
+        case AppendEntry(number, events):
             return f"Append {number}: {' · '.join(map(tell, events))}"
-        case Call(started, operation, attempt, result, failures):
-            known = f" {_known(result)}" if operation is Operation.COMPENSATION else ""
+        case CallStep(started, operation, attempt, result, failures):
+            known = f" {_known(result)}" if operation is OperationKind.COMPENSATION else ""
             again = f", failed {failures} times" if failures else ""
             return f"Call {_of(started.step, operation)}{known}{_in(attempt)}{again}"
-        case Close(started, operation, attempt):
+        case FenceStep(started, operation, attempt):
             return f"Close {_of(started.step, operation)}{_in(attempt)}"
-        case Reply(key, answer):
+        case ResumeFunction(key, answer):
             return f"Reply {key} {tell(answer)}"
         case ChildLinked(step, child) | ChildEnded(step, child):
             return f"{type(value).__name__} {child} of {step}"
         case StopChild(link):
             return f"StopChild {link.saga}"
-        case Tell(done):
+        case ReportOutcome(done):
             return f"Tell {tell(done)}"
-        case Begin():
+        case StartFunction():
             return "Begin"
     fields = (str(getattr(value, name)) for name in value.__struct_fields__)
     return " ".join([type(value).__name__, *(text for text in fields if text)])
 
 
-def _of(step: str, operation: Operation) -> str:
-    return step if operation is Operation.STEP else f"compensation of {step}"
+def _of(step: str, operation: OperationKind) -> str:
+    return step if operation is OperationKind.STEP else f"compensation of {step}"
 
 
 def _in(attempt: str | None) -> str:

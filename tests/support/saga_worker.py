@@ -10,39 +10,39 @@ from random import Random
 from typing import Any
 
 from syncpoint.coordinator.model import MemberId
-from syncpoint.saga.definition import Definitions
+from syncpoint.saga.definition import SagaRegistry
 from syncpoint.saga.events import (
-    Action,
-    Append,
-    Begin,
-    Call,
-    Due,
-    EntryStands,
-    Event,
-    Leave,
-    Opened,
-    Reply,
-    Sleep,
-    StepAnswered,
-    Stop,
-    Tell,
-    Turned,
+    ActivationCompleted,
+    AppendEntry,
+    CallCompleted,
+    CallStep,
+    CancelOperation,
+    EntryRecorded,
+    JournalLoaded,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaAction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    TimerDue,
 )
 from syncpoint.saga.function import SagaFunction as SagaFunction
 from syncpoint.saga.model import (
     DeclaredError,
-    Done,
-    Entry,
-    GivenUp,
-    Operation,
-    Result,
-    StepAnswer,
+    JournalEntry,
+    OperationKind,
+    SagaFinished,
+    StepAbandoned,
     StepFailure,
     StepId,
-    Token,
+    StepOutcome,
+    StepResult,
+    WriterToken,
 )
-from syncpoint.saga.protocol import Saga
-from syncpoint.saga.replay import Run
+from syncpoint.saga.protocol import SagaStateMachine
+from syncpoint.saga.replay import FunctionRunner
 from tests.support.saga_history import BEGAN_MS
 
 
@@ -51,12 +51,12 @@ class Worker:
 
     def __init__(
         self,
-        sagas: Definitions,
+        sagas: SagaRegistry,
         saga: SagaFunction[..., Any, Any],
         arguments: bytes,
         chance: Random,
     ) -> None:
-        self.journal: list[Entry] = []
+        self.journal: list[JournalEntry] = []
         self.crashes = 0
         self.parked = ""
         self._sagas = sagas
@@ -65,25 +65,25 @@ class Worker:
         self._chance = chance
         self._clock_ms = BEGAN_MS
 
-    def run(self, crash_rate: float) -> Done | None:
+    def run(self, crash_rate: float) -> SagaFinished | None:
         """The end that everybody is told; None if the saga was parked."""
         while True:
             ended = self._process(crash_rate)
-            if isinstance(ended, Done):
+            if isinstance(ended, SagaFinished):
                 return ended
-            if isinstance(ended, Leave):
+            if isinstance(ended, ReleaseSaga):
                 self.parked = ended.parked
                 return None
             self.crashes += 1
             crash_rate /= 2
 
-    def _process(self, crash_rate: float) -> Done | Leave | None:
-        self._token = Token(f"{self._chance.getrandbits(64):016x}")
-        self._core = Saga(self._token, MemberId("a" * 16), BEGAN_MS)
-        self._function = Run(self._saga, self._arguments, "run")
-        self._open: dict[object, Event] = {}
+    def _process(self, crash_rate: float) -> SagaFinished | ReleaseSaga | None:
+        self._token = WriterToken(f"{self._chance.getrandbits(64):016x}")
+        self._core = SagaStateMachine(self._token, MemberId("a" * 16), BEGAN_MS)
+        self._function = FunctionRunner(self._saga, self._arguments, "run")
+        self._open: dict[object, SagaInput] = {}
         try:
-            ended = self._perform(self._core.step(Opened(tuple(self.journal))))
+            ended = self._perform(self._core.step(JournalLoaded(tuple(self.journal))))
             while ended is None:
                 if self._chance.random() < crash_rate:
                     return None
@@ -94,32 +94,34 @@ class Worker:
         finally:
             self._function.drop()
 
-    def _perform(self, actions: list[Action]) -> Done | Leave | None:
+    def _perform(self, actions: list[SagaAction]) -> SagaFinished | ReleaseSaga | None:
         left = deque(actions)
         while left:
             match left.popleft():
-                case Begin(clock_ms):
-                    turned = Turned(tuple(self._function.begin(clock_ms)), self._function.outcome)
+                case StartFunction(clock_ms):
+                    turned = ActivationCompleted(
+                        tuple(self._function.start(clock_ms)), self._function.outcome
+                    )
                     left.extendleft(reversed(self._core.step(turned)))
-                case Reply(key, answer, clock_ms):
-                    asked = self._function.answer(key, answer, clock_ms)
-                    turned = Turned(tuple(asked), self._function.outcome)
+                case ResumeFunction(key, answer, clock_ms):
+                    asked = self._function.resume(key, answer, clock_ms)
+                    turned = ActivationCompleted(tuple(asked), self._function.outcome)
                     left.extendleft(reversed(self._core.step(turned)))
-                case Append(number, events):
+                case AppendEntry(number, events):
                     assert number == len(self.journal)
-                    self.journal.append(Entry(self._token, self._clock_ms, events))
-                    self._open["journal"] = EntryStands(number, self.journal[-1])
-                case Call(started, operation):
+                    self.journal.append(JournalEntry(self._token, self._clock_ms, events))
+                    self._open["journal"] = EntryRecorded(number, self.journal[-1])
+                case CallStep(started, operation):
                     answer = self._any_answer(started.name, operation)
-                    event = StepAnswered(started.step, operation, answer, self._clock_ms)
+                    event = CallCompleted(started.step, operation, answer, self._clock_ms)
                     self._open[started.step, operation] = event
-                case Sleep(sleep, due_ms):
-                    self._open[sleep] = Due(sleep, max(due_ms, self._clock_ms))
-                case Stop(key):
+                case StartTimer(sleep, due_ms):
+                    self._open[sleep] = TimerDue(sleep, max(due_ms, self._clock_ms))
+                case CancelOperation(key):
                     self._stop(key)
-                case Tell(done):
+                case ReportOutcome(done):
                     return done
-                case Leave() as leave:
+                case ReleaseSaga() as leave:
                     return leave
                 case other:
                     raise AssertionError(f"nothing here needs {other}")
@@ -127,15 +129,17 @@ class Worker:
 
     def _stop(self, key: StepId) -> None:
         if self._open.pop(key, None) is None:
-            called = (key, Operation.STEP)
-            self._open[called] = StepAnswered(key, Operation.STEP, GivenUp(), self._clock_ms)
+            called = (key, OperationKind.STEP)
+            self._open[called] = CallCompleted(
+                key, OperationKind.STEP, StepAbandoned(), self._clock_ms
+            )
 
-    def _any_answer(self, name: str, operation: Operation) -> StepAnswer:
+    def _any_answer(self, name: str, operation: OperationKind) -> StepOutcome:
         chance, step = self._chance, self._sagas.steps[name]
         if chance.random() < 0.2:
             return StepFailure("OSError", "gone")
-        if operation is Operation.COMPENSATION:
-            return Result(b"")
+        if operation is OperationKind.COMPENSATION:
+            return StepResult(b"")
         if step.errors.classes and chance.random() < 0.2:
             return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
-        return Result(step.result.encode(str(chance.randrange(100))))
+        return StepResult(step.result.encode(str(chance.randrange(100))))

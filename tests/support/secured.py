@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import trustme
 
-from syncpoint.participants.postgres.embedded import EmbeddedServer, give_to_server
+from syncpoint.participants.postgres.embedded import EmbeddedServer, chown_to_server_user
 
 
 class SecuredServer(EmbeddedServer):
     """Lets nobody in without TLS; with its urls a client checks the server's certificate."""
 
-    def _make_data(self) -> None:
+    def _init_data_directory(self) -> None:
         self.settings["ssl"] = "on"
-        super()._make_data()
+        super()._init_data_directory()
         authority = trustme.CA()
         certificate = authority.issue_cert("127.0.0.1")
-        authority.cert_pem.write_to_path(str(self._folder / "authority"))
+        authority.cert_pem.write_to_path(str(self._directory / "authority"))
         key, chain = self._data / "server.key", self._data / "server.crt"
         certificate.private_key_pem.write_to_path(str(key))
         certificate.cert_chain_pems[0].write_to_path(str(chain))
         key.chmod(0o600)
-        give_to_server(key, chain)
+        chown_to_server_user(key, chain)
         access = self._data / "pg_hba.conf"
         access.write_text(access.read_text().replace("\nhost ", "\nhostssl "))
 
     def url(self, database: str = "postgres") -> str:
-        certificates = f"sslmode=verify-full&sslrootcert={self._folder / 'authority'}"
+        certificates = f"sslmode=verify-full&sslrootcert={self._directory / 'authority'}"
         return f"{super().url(database)}?{certificates}"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.commands.demo.stage import Database, Stage
+from syncpoint.coordinator.commands.demo.stage import DemoDatabase, DemoEnvironment
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -20,11 +20,11 @@ from tests.support.postgres import query
 ACCOUNT, AMOUNT = 3, 100
 
 
-class DatabaseStage(Stage):
+class DatabaseStage(DemoEnvironment):
     """A stage without a topic."""
 
     def prepared(self) -> list[str]:
-        return self.look().branches
+        return self.snapshot().branches
 
 
 @pytest.fixture(scope="module")
@@ -34,10 +34,10 @@ def stage(
     first, second = (server.start() for server in postgres_servers)
     prefix = request.module.__name__.rpartition(".")[2].removeprefix("test_")
     stage = DatabaseStage(
-        Database("accounts", first, first.create_database(f"{prefix}_accounts")),
-        Database("ledger", second, second.create_database(f"{prefix}_ledger")),
+        DemoDatabase("accounts", first, first.create_database(f"{prefix}_accounts")),
+        DemoDatabase("ledger", second, second.create_database(f"{prefix}_ledger")),
         topic=None,
-        why_no_topic="these commands are tried with the databases alone",
+        topic_error="these commands are tried with the databases alone",
     )
     for database in stage.databases:
         database.create()

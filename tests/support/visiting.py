@@ -9,11 +9,11 @@ import httpx
 from starlette.applications import Starlette
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.server.access.entrance import Entrance
-from syncpoint.coordinator.server.access.folder import AccessFolder
-from syncpoint.coordinator.server.app import make_app
-from syncpoint.coordinator.server.desk import Desk
-from syncpoint.coordinator.server.health import Health
+from syncpoint.coordinator.server.access.entrance import Authenticator
+from syncpoint.coordinator.server.access.folder import StateDirectory
+from syncpoint.coordinator.server.app import create_app
+from syncpoint.coordinator.server.desk import APIContext
+from syncpoint.coordinator.server.health import HealthMonitor
 from syncpoint.coordinator.server.principal import Principal, Role
 
 TERMINAL = Principal("tests", Role.ADMIN, "terminal")
@@ -23,11 +23,11 @@ class House:
     """An application over a coordinator that is not open, and who may come in."""
 
     def __init__(self, folder: Path, coordinator: Coordinator | None = None, **place: Any) -> None:
-        self.folder = AccessFolder(folder / "access")
-        self.entrance = Entrance(self.folder, **place)
+        self.folder = StateDirectory(folder / "access")
+        self.entrance = Authenticator(self.folder, **place)
         self.coordinator = coordinator or Coordinator("memory:", cluster="shop")
-        self.desk = Desk(self.coordinator, Health(self.coordinator), self.folder.audit)
-        self.app: Starlette = make_app(self.desk, self.entrance)
+        self.desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), self.folder.audit)
+        self.app: Starlette = create_app(self.desk, self.entrance)
 
     def token(self, role: Role, name: str = "ann", days: float = 1) -> str:
         return self.folder.create_token(TERMINAL, name, role, days)[1]

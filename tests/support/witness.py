@@ -5,7 +5,15 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint.coordinator import testing
-from syncpoint.coordinator.model import Branch, BranchId, Ending, TransactionId, Vote, VoteKind, Xid
+from syncpoint.coordinator.model import (
+    Branch,
+    BranchId,
+    BranchOutcome,
+    TransactionId,
+    Vote,
+    VoteKind,
+    Xid,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.memory import Memory
 from tests.support.told import Told
@@ -17,7 +25,7 @@ class Witnessed(Memory):
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.refuses = False
-        self.ending: Ending | None = None
+        self.ending: BranchOutcome | None = None
         """What it says instead of the truth."""
         self.took_part: list[str] = []
         self.votes: dict[str, str] = {}
@@ -37,12 +45,12 @@ class Witnessed(Memory):
         self.votes[xid.transaction] = str(vote.kind)
         return vote
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         ending = self.ending or await super().commit(branch)
         self.ended[branch.xid.transaction] = str(ending.kind)
         return ending
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         ending = await super().rollback(branch)
         self.ended[branch.xid.transaction] = str(ending.kind)
         return ending

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.server import Server, Servers, free_ports
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time
+from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
 from syncpoint.participants.kafka.java import find_java
 from tests.support.leading import wait_for_leader
 
@@ -28,15 +28,15 @@ def find_jars() -> Path:
     """The folder with ZooKeeper's jars, unpacked first if need be."""
     if named := os.environ.get(VARIABLE):
         return Path(named)
-    target = cache_folder() / "zookeeper-debian"
-    with one_at_a_time(target.with_suffix(".lock")):
+    target = cache_directory() / "zookeeper-debian"
+    with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
                 debian.unpack("libzookeeper-java", Path(fresh)).rename(target)
     return target / "usr" / "share" / "java"
 
 
-class ZooKeeperServer(Server):
+class ZooKeeperServer(ClusterNode):
     inner_ports: Sequence[int] = ()
 
     def says(self) -> bytes:
@@ -56,7 +56,7 @@ class ZooKeeperServer(Server):
         return b"Mode: leader" in self.says()
 
 
-class EmbeddedZooKeeper(Servers[ZooKeeperServer]):
+class EmbeddedZooKeeper(EmbeddedCluster[ZooKeeperServer]):
     """A cluster, of one server unless told otherwise."""
 
     flags: Sequence[str] = ("-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
@@ -76,7 +76,7 @@ class EmbeddedZooKeeper(Servers[ZooKeeperServer]):
     def prepare(self) -> None:
         self._jars = self._jars or find_jars()
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         ports = free_ports(3 * len(self.each))
         for server in self.each:
             server.port, *server.inner_ports = ports.pop(), ports.pop(), ports.pop()
@@ -85,7 +85,7 @@ class EmbeddedZooKeeper(Servers[ZooKeeperServer]):
             for each in self.each
         ]
         for server in self.each:
-            folder = server._folder
+            folder = server._directory
             (folder / "data").mkdir()
             (folder / "data" / "myid").write_text(str(server.number))
             lines = [

@@ -24,7 +24,7 @@ from psycopg import sql
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.commands.bench.counting import resident_peak_mb
-from syncpoint.coordinator.commands.servers import two_servers
+from syncpoint.coordinator.commands.servers import run_two_servers
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
 from syncpoint.postgres import PostgreSQL
@@ -60,7 +60,7 @@ class Backlog:
         await coordinator.open(sweep=False)
         try:
             engine = coordinator.engine()
-            drawn = [engine.draw() for _ in range(self._transactions)]
+            drawn = [engine.generate_id() for _ in range(self._transactions)]
             branches = {
                 name: [
                     Branch(
@@ -169,7 +169,7 @@ def main() -> int:
     slots = options.transactions + 64
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-backlog-") as folder,
-        two_servers(max_prepared_transactions=slots) as servers,
+        run_two_servers(max_prepared_transactions=slots) as servers,
     ):
         urls = [server.create_database("backlog") for server in servers]
         met = asyncio.run(run(urls, Path(folder), options.transactions, options.rounds))

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import httpx
 
-from syncpoint.coordinator.commands.bench.syncpoint import Syncpoint
-from syncpoint.coordinator.commands.bench.workload import Databases, measure
-from syncpoint.coordinator.commands.servers import two_servers
+from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, measure
+from syncpoint.coordinator.commands.servers import run_two_servers
 from syncpoint.coordinator.server.principal import Role
 from tests.support.daemon import daemon
 
@@ -88,7 +88,7 @@ def lower_bound(ratios: Sequence[float]) -> float:
     return sorted(ratios)[place - 1] if place else 0.0
 
 
-def run(databases: Databases, folder: Path, clients: int, rounds: int, seconds: float) -> bool:
+def run(databases: BenchDatabases, folder: Path, clients: int, rounds: int, seconds: float) -> bool:
     """Both by turns; prints each, and returns whether the bar is met."""
     log = f"sqlite:///{folder}/log.db"
     (folder / "syncpoint.toml").write_text(CONFIG.format(log, *databases.urls))
@@ -99,7 +99,7 @@ def run(databases: Databases, folder: Path, clients: int, rounds: int, seconds: 
             with ExitStack() as stack:
                 if is_watched:
                     stack.enter_context(watched(folder))
-                case = Syncpoint(log=log)
+                case = SyncpointCase(log=log)
                 rates[is_watched] = measure(case, databases, clients, seconds).per_second
         ratios.append(rates[True] / rates[False])
         told = f"{rates[True]:.0f} a second with a daemon, {rates[False]:.0f} without"
@@ -120,9 +120,9 @@ def main() -> int:
         browse(*given.browse)
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-beside-") as folder,
-        two_servers() as servers,
+        run_two_servers() as servers,
     ):
-        databases = Databases(tuple(each.create_database("beside") for each in servers))
+        databases = BenchDatabases(tuple(each.create_database("beside") for each in servers))
         met = run(databases, Path(folder), given.clients, given.rounds, given.seconds)
     return 0 if met else 1
 

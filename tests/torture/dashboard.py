@@ -22,7 +22,7 @@ import httpx
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_time_ms
-from syncpoint.coordinator.server.daemon import Server
+from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listening import listen
 from syncpoint.coordinator.server.principal import Role
 from tests.support.dashboard_place import API, Place
@@ -43,8 +43,10 @@ async def serve(transactions: int, changes: int) -> None:
         place.house.desk.health.obstacle = ""
         for _ in range(transactions):
             place.leave(place.stock)
-        serving = asyncio.create_task(Server(place.house.app, None).serve(sockets=[listener]))
-        watching = asyncio.create_task(place.house.desk.watcher.run())
+        serving = asyncio.create_task(
+            DaemonHTTPServer(place.house.app, None).serve(sockets=[listener])
+        )
+        watching = asyncio.create_task(place.house.desk.poller.run())
         host, port = listener.getsockname()[:2]
         print(f"http://{host}:{port} {place.house.token(Role.READER, 'load')}", flush=True)
         ticks = itertools.count(1)

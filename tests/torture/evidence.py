@@ -14,9 +14,9 @@ import psycopg
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Record, Unreadable, every_record
+from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from tests.support.kafka import read_visible, stalled
 from tests.support.kafka_sending import ids_in, settled
 from tests.torture.history import read_folder
@@ -87,7 +87,7 @@ class Observer:
 
     async def _look(self) -> None:
         began = time.monotonic()
-        found = [record async for record in every_record(self._log, unfinished_only=False)]
+        found = [record async for record in scan_all_records(self._log, unfinished_only=False)]
         scan = (began, time.monotonic())
         for record in found:
             self._note(record, scan)
@@ -95,8 +95,8 @@ class Observer:
             self.longest_gap = max(self.longest_gap, began - self.last_scan)
         self.last_scan = began
 
-    def _note(self, record: Record | Unreadable, scan: tuple[float, float]) -> None:
-        if isinstance(record, Unreadable):
+    def _note(self, record: DecisionRecord | UndecodableRecord, scan: tuple[float, float]) -> None:
+        if isinstance(record, UndecodableRecord):
             key = (str(record.transaction), "unreadable", ())
         else:
             branches = tuple(
@@ -111,7 +111,7 @@ class Observer:
 
 
 def _number(token: bytes) -> int:
-    read = BranchToken.decode(token)
+    read = PostgresBranchToken.decode(token)
     return -1 if read is None else read.xid8 & XID_MASK
 
 

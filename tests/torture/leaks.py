@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from syncpoint import Coordinator
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.connections import CONNECTIONS_MAX
+from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
@@ -34,9 +34,9 @@ SETTLE_SECONDS_MAX = 30.0
 POOL = 4
 OPEN_STATES = ("Ongoing", "PrepareCommit", "PrepareAbort")
 
-SOCKETS_MAX = CONNECTIONS_MAX + POOL + 8
+SOCKETS_MAX = MAX_CONNECTIONS + POOL + 8
 """To the broker, to the database, and a few: second phases, the sweep, the event loop's own."""
-TASKS_MAX = CONNECTIONS_MAX + 8
+TASKS_MAX = MAX_CONNECTIONS + 8
 """A reader for each connection to the broker, and a few that work as long as a service does."""
 MEMORY_MORE_MB = 8.0
 """Of a process that does nothing else: what others have left there comes and goes."""

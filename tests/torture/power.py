@@ -25,7 +25,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from syncpoint.coordinator.log.base import Unreadable, every_record
+from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Claim
 from tests.crash.sqlite_process import shown
@@ -88,8 +88,8 @@ async def held_by(path: Path, names: list[str]) -> Held:
     log = SQLiteLog(path)
     await log.open()
     decisions, named = {}, {}
-    async for record in every_record(log, unfinished_only=False):
-        unreadable = isinstance(record, Unreadable)
+    async for record in scan_all_records(log, unfinished_only=False):
+        unreadable = isinstance(record, UndecodableRecord)
         decisions[str(record.transaction)] = "?" if unreadable else shown(record.decision)
     for name in names:
         state = await log.read_key(Claim("key", name))

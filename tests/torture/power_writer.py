@@ -24,7 +24,7 @@ from typing import Any
 import apsw
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.base import Attempt, LogIdentity, Proposal
+from syncpoint.coordinator.log.base import KeyAttempt, LogIdentity, Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file
 from syncpoint.coordinator.model import ABORT, Claim
 from tests.crash.sqlite_process import MEMBER, commit, decision_of, shown, transaction_id
@@ -67,7 +67,7 @@ async def propose(
         transaction = transaction_id(identity, number)
         claim = Claim("key", f"order {number}")
         if draw.random() < 0.2:
-            state = await log.name_attempt(claim, Attempt(transaction, 1, MEMBER), None)
+            state = await log.name_attempt(claim, KeyAttempt(transaction, 1, MEMBER), None)
             if state.attempt is not None:
                 note(answers, f"name {claim.key} {state.attempt.transaction}")
         aborts = draw.random() < 0.5

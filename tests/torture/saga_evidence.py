@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from syncpoint.saga.model import Done, Entry, Owner, State
+from syncpoint.saga.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
 from tests.crash.saga_shop import ONCE, Effects
 
 
@@ -28,8 +28,8 @@ class Order(msgspec.Struct, frozen=True):
 
     name: str
     is_declined: bool
-    states: tuple[State, ...]
-    state: State | None
+    states: tuple[SagaState, ...]
+    state: SagaState | None
     effects: Effects
     since_kill_ms: float | None = None
     took_ms: float = 0.0
@@ -39,7 +39,7 @@ def check(orders: Iterable[Order]) -> list[str]:
     """All that is wrong, in words."""
     wrong = []
     for order in orders:
-        wanted = State.COMPENSATED if order.is_declined else State.COMPLETED
+        wanted = SagaState.COMPENSATED if order.is_declined else SagaState.COMPLETED
         if order.state is not wanted:
             wrong.append(f"{order.name} has not ended as {wanted}: {order.state or 'it runs'}")
         if not order.states:
@@ -62,17 +62,17 @@ def doubled(orders: Iterable[Order]) -> int:
     )
 
 
-def end_of(entries: Iterable[Entry]) -> tuple[State, int] | None:
+def end_of(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
     """The last event of a journal, and when that was written."""
     for entry in entries:
         for event in entry.events:
-            if isinstance(event, Done):
+            if isinstance(event, SagaFinished):
                 return event.state, entry.clock_ms
     return None
 
 
 def since_kill_ms(
-    slot: int, began_ms: int, entries: Sequence[Entry], kills: Sequence[Kill]
+    slot: int, began_ms: int, entries: Sequence[JournalEntry], kills: Sequence[Kill]
 ) -> float | None:
     """See `Order`, for a saga that was started from this slot.
 
@@ -87,7 +87,7 @@ def since_kill_ms(
         (event.member, entry.clock_ms)
         for entry in entries
         for event in entry.events
-        if isinstance(event, Owner)
+        if isinstance(event, OwnerChanged)
     ]
     until = [began for _, began in owners[1:]] + [end[1]]
     interrupted = [

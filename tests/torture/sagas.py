@@ -24,10 +24,10 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.commands.saga_journals import opened
+from syncpoint.coordinator.commands.saga_journals import open_journals
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 from tests.crash.nursery import Nursery, Process
 from tests.crash.place import Place, two_servers
 from tests.crash.process import Plan
@@ -55,7 +55,7 @@ class Crowd:
     """The processes, and what they have said."""
 
     def __init__(self, place: Place, log: str, load: Load) -> None:
-        self.told: dict[str, list[State]] = {}
+        self.told: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
         self._place = place
         self._log = log
@@ -107,7 +107,7 @@ class Crowd:
             word, *rest = line.split()
             async with self._progress:
                 if word == "told":
-                    self.told.setdefault(rest[0], []).append(State(rest[1]))
+                    self.told.setdefault(rest[0], []).append(SagaState(rest[1]))
                 elif word == "open":
                     self._at_work[slot] = process
                 self._progress.notify_all()
@@ -134,24 +134,24 @@ class Crowd:
                 self.kills.append(Kill(slot, process.said("open")[0], time.time() * 1000))
 
 
-async def run(place: Place, load: Load) -> tuple[list[Order], list[Kill]]:
+async def run(serve_config: Place, load: Load) -> tuple[list[Order], list[Kill]]:
     """All orders as they are at the end, and who was killed."""
-    log = f"sqlite:///{place.folder}/sagas-{load.seed}.db"
-    for url in place.direct.values():
+    log = f"sqlite:///{serve_config.folder}/sagas-{load.seed}.db"
+    for url in serve_config.direct.values():
         query(url, "DROP TABLE IF EXISTS effect")
         query(url, EFFECTS)
-    shop = Shop(log, **place.direct)
+    shop = Shop(log, **serve_config.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
-    crowd = Crowd(place, log, load)
+    crowd = Crowd(serve_config, log, load)
     await crowd.run()
-    return await _orders(place, shop.coordinator, crowd), crowd.kills
+    return await _orders(serve_config, shop.coordinator, crowd), crowd.kills
 
 
 async def _orders(place: Place, coordinator: Coordinator, crowd: Crowd) -> list[Order]:
     effects = read_effects(place.direct)
     found = []
-    async with opened(coordinator) as sagas:
+    async with open_journals(coordinator) as sagas:
         after = None
         while True:
             page = await sagas.journal.sagas(after, PAGE, unended_only=False)
@@ -183,7 +183,7 @@ async def _orders(place: Place, coordinator: Coordinator, crowd: Crowd) -> list[
 
 def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> str:
     """What there was to be seen, for people."""
-    back = sum(order.state is State.COMPENSATED for order in orders)
+    back = sum(order.state is SagaState.COMPENSATED for order in orders)
     interrupted = sorted(o.since_kill_ms / 1000 for o in orders if o.since_kill_ms is not None)
     others = [order.took_ms / 1000 for order in orders if order.since_kill_ms is None]
     twice = doubled(orders)

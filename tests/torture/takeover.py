@@ -26,7 +26,7 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from syncpoint.coordinator.commands.servers import two_servers
+from syncpoint.coordinator.commands.servers import run_two_servers
 from tests.crash.nursery import Nursery
 from tests.crash.place import Place
 from tests.crash.process import AMOUNT, Plan
@@ -137,7 +137,7 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         room = {"max_connections": str(transactions + 100)}
-        servers = stack.enter_context(two_servers(SLOTS_EACH * transactions, room))
+        servers = stack.enter_context(run_two_servers(SLOTS_EACH * transactions, room))
         place = Place(servers, stack.enter_context(Nursery(folder)), folder)
         log = stack.enter_context(new_logs(arguments.store, servers[0]))()
         stack.enter_context(daemons_on(log, place, arguments.daemons))

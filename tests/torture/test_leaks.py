@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.opened import OpenedKafka
-from syncpoint.participants.kafka.work import Work
+from syncpoint.participants.kafka.opened import KafkaResourceManager
+from syncpoint.participants.kafka.work import KafkaBranch
 from tests.torture.leaks import Look, grown, run, table
 
 TRANSACTIONS = 150
@@ -30,14 +30,14 @@ async def test_nothing_grows(mode: str, broker: Brokers, topic: str, database: s
 async def test_a_branch_that_is_kept_is_seen(
     broker: Brokers, topic: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept: list[Work] = []
-    drop = OpenedKafka.drop
+    kept: list[KafkaBranch] = []
+    drop = KafkaResourceManager.drop
 
-    def drop_and_keep(self: OpenedKafka, work: Work) -> None:
+    def drop_and_keep(self: KafkaResourceManager, work: KafkaBranch) -> None:
         drop(self, work)
         kept.append(work)
 
-    monkeypatch.setattr(OpenedKafka, "drop", drop_and_keep)
+    monkeypatch.setattr(KafkaResourceManager, "drop", drop_and_keep)
     servers = broker.bootstrap_servers
     looks = await run(database, servers, topic, "prepared", **SHORT)
     assert len(kept) == TRANSACTIONS

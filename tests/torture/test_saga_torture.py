@@ -9,7 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint.coordinator.model import MemberId
-from syncpoint.saga.model import Done, Entry, JournalEvent, Owner, State, Token
+from syncpoint.saga.model import (
+    JournalEntry,
+    JournalEvent,
+    OwnerChanged,
+    SagaFinished,
+    SagaState,
+    WriterToken,
+)
 from tests.crash.saga_shop import COMPENSATED, COMPLETED, Effects
 from tests.torture.saga_evidence import Kill, Order, check, doubled, since_kill_ms
 
@@ -26,7 +33,7 @@ def order(*, is_declined: bool = False) -> Order:
         Counter((where, what) for what in steps for where in places[what]),
         {what: {f"key of {what}"} for what in steps},
     )
-    state = State.COMPENSATED if is_declined else State.COMPLETED
+    state = SagaState.COMPENSATED if is_declined else SagaState.COMPLETED
     return Order("order-0-1", is_declined, (state,), state, effects)
 
 
@@ -40,9 +47,9 @@ def effects(change: Callable[[Effects], object]) -> Callable[[Order], Order]:
 
 DAMAGE: dict[str, Callable[[Order], Order]] = {
     "it runs still": lambda o: replace(o, state=None),
-    "it has ended in another way": lambda o: replace(o, state=State.FAILED_TO_COMPENSATE),
+    "it has ended in another way": lambda o: replace(o, state=SagaState.FAILED_TO_COMPENSATE),
     "nobody was told": lambda o: replace(o, states=()),
-    "somebody was told something else": lambda o: replace(o, states=(*o.states, State.RUNNING)),
+    "somebody was told something else": lambda o: replace(o, states=(*o.states, SagaState.RUNNING)),
     "a plain step is missing": effects(lambda e: e.times.pop(("ledger", "reserve"))),
     "a plain step had two keys": effects(lambda e: e.keys["reserve"].add("another")),
     "a barrier step happened twice": effects(lambda e: e.times.update([("ledger", "pack")])),
@@ -67,13 +74,13 @@ def test_damage_is_found(name: str, is_declined: bool) -> None:
     assert check([DAMAGE[name](order(is_declined=is_declined))])
 
 
-def journal(*events: tuple[int, JournalEvent]) -> list[Entry]:
-    return [Entry(Token("a" * 16), clock_ms, (event,)) for clock_ms, event in events]
+def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:
+    return [JournalEntry(WriterToken("a" * 16), clock_ms, (event,)) for clock_ms, event in events]
 
 
 def test_who_was_interrupted_and_for_how_long() -> None:
-    first, second = Owner(MemberId("first")), Owner(MemberId("second"))
-    whole = journal((11, first), (50, second), (90, Done(State.COMPLETED)))
+    first, second = OwnerChanged(MemberId("first")), OwnerChanged(MemberId("second"))
+    whole = journal((11, first), (50, second), (90, SagaFinished(SagaState.COMPLETED)))
     kills = [Kill(0, "first", 30), Kill(1, "another", 40), Kill(0, "third", 60)]
     assert since_kill_ms(0, 10, whole, kills) == 60
     assert since_kill_ms(0, 10, whole, [*kills, Kill(1, "second", 70)]) == 20

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, GlobalTransaction, Outcome, Settings, Status, TransactionId
-from syncpoint.coordinator.engine.recovery import Round
+from syncpoint.coordinator.engine.recovery import SweepResult
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import (
@@ -180,7 +180,7 @@ async def blocks() -> None:
         transaction.abort("a reason")
     assert_type(await coordinator.status("id"), Status)
     assert_type(await coordinator.abort(transaction.id), Status)
-    assert_type(await coordinator.recover(dry_run=True), Round)
+    assert_type(await coordinator.recover(dry_run=True), SweepResult)
 
 
 def blocking_blocks() -> None:
@@ -188,7 +188,7 @@ def blocking_blocks() -> None:
         assert_type(transaction, GlobalTransaction)
     assert_type(coordinator.blocking.status("id"), Status)
     assert_type(coordinator.blocking.abort(transaction.id), Status)
-    assert_type(coordinator.blocking.recover(dry_run=True), Round)
+    assert_type(coordinator.blocking.recover(dry_run=True), SweepResult)
 
 
 # Connections and sessions.

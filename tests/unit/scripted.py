@@ -8,25 +8,25 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import Engine, draw_member_id
+from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.base import Answer, Log, Proposal
+from syncpoint.coordinator.log.base import Log, Proposal, ProposalResult
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.local import LocalMembers
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.local import MemoryMembership
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
-    Ending,
+    BranchOutcome,
     MemberId,
     Verdict,
     Vote,
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.participant import Binding
-from syncpoint.coordinator.transaction.decorator import F, How, decorate
-from syncpoint.coordinator.transaction.scope import Options, Scope
+from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.transaction.decorator import F, TransactionalOptions, decorate
+from syncpoint.coordinator.transaction.scope import TransactionOptions, TransactionScope
 
 PREPARED = Vote(VoteKind.PREPARED)
 QUICK = Settings(
@@ -50,7 +50,7 @@ class Scripted:
         self.calls: list[str] = []
         self.prepared: dict[str, Branch] = {}
         self.failures: dict[str, int] = {}
-        self.endings: dict[str, Ending] = {}
+        self.endings: dict[str, BranchOutcome] = {}
         self.gates: dict[str, asyncio.Event] = {}
         self.opened = False
 
@@ -59,7 +59,7 @@ class Scripted:
         self.gates[verb] = asyncio.Event()
         return self.gates[verb]
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         self.opened = True
         return f"scripted:{self.name}"
 
@@ -80,12 +80,12 @@ class Scripted:
             self.prepared[str(xid)] = Branch(xid, self.name, self.vote.token)
         return self.vote
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         await self._did("commit")
         self.prepared.pop(str(branch.xid), None)
         return self.endings.get("commit", FINISHED)
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         await self._did("rollback")
         self.prepared.pop(str(branch.xid), None)
         return self.endings.get("rollback", FINISHED)
@@ -110,7 +110,7 @@ class SlowLog(MemoryLog):
         self.gate: asyncio.Event | None = None
         self.proposals: list[Proposal] = []
 
-    async def propose(self, proposal: Proposal) -> Answer:
+    async def propose(self, proposal: Proposal) -> ProposalResult:
         self.proposals.append(proposal)
         if self.gate is not None:
             await self.gate.wait()
@@ -124,25 +124,29 @@ class SlowLog(MemoryLog):
 class Bench:
     """An engine without a facade, and scopes on it."""
 
-    def __init__(self, engine: Engine, log: Log, table: dict[MemberId, Beat]) -> None:
+    def __init__(
+        self, engine: TransactionEngine, log: Log, table: dict[MemberId, Heartbeat]
+    ) -> None:
         self.engine = engine
         self.log = log
         self._table = table
 
-    def other_member_beats(self, member: MemberId, beat: Beat) -> None:
+    def other_member_beats(self, member: MemberId, beat: Heartbeat) -> None:
         """Another coordinator of the cluster says that it lives."""
         self._table[member] = beat
 
     def other_member_dies(self, member: MemberId) -> None:
         del self._table[member]
 
-    def scope(self, timeout: float = 5.0) -> Scope:
-        return Scope(lambda: self.engine, Options(timeout=timeout))
+    def scope(self, timeout: float = 5.0) -> TransactionScope:
+        return TransactionScope(lambda: self.engine, TransactionOptions(timeout=timeout))
 
     def transactional(self, function: F, **how: Any) -> F:
         """The function, decorated for this engine."""
         home: Any = self  # a coroutine function needs no home
-        return decorate(function, How(timeout=5.0, **how), lambda: self.engine, home)
+        return decorate(
+            function, TransactionalOptions(timeout=5.0, **how), lambda: self.engine, home
+        )
 
 
 @asynccontextmanager
@@ -152,8 +156,10 @@ async def engine_with(
     log = log or MemoryLog()
     identity = await log.open()
     named = {participant.name: participant for participant in participants}
-    table: dict[MemberId, Beat] = {}
-    engine = Engine(log, identity, LocalMembers(table), draw_member_id(), named, settings)
+    table: dict[MemberId, Heartbeat] = {}
+    engine = TransactionEngine(
+        log, identity, MemoryMembership(table), generate_member_id(), named, settings
+    )
     for name in named:
         await log.register(name, f"scripted:{name}", 0)
     await engine.start()

@@ -5,8 +5,13 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.hosts import is_expected, name_of
-from syncpoint.coordinator.server.access.limits import BURST_SECONDS, WAIT_MOST, Failures, Rates
+from syncpoint.coordinator.server.access.hosts import is_allowed_host, parse_host_name
+from syncpoint.coordinator.server.access.limits import (
+    BURST_SECONDS,
+    MAX_LOGIN_DELAY,
+    LoginThrottle,
+    RateLimiter,
+)
 
 
 class Clock:
@@ -20,36 +25,36 @@ class Clock:
 
 def test_a_visitor_may_ask_so_much_a_second_and_is_told_when_again() -> None:
     clock = Clock()
-    rates = Rates(8, clock)  # an eighth of a second has no rounding
+    rates = RateLimiter(8, clock)  # an eighth of a second has no rounding
     burst = int(BURST_SECONDS * 8)
-    assert [rates.wait("ann") for _ in range(burst + 1)] == [0] * (burst + 1)
-    wait = rates.wait("ann")
-    assert wait == 1 / 8 and rates.wait("ann") == wait, "what was refused has been counted"
-    assert rates.wait("bob") == 0, "one holds up the other"
+    assert [rates.acquire("ann") for _ in range(burst + 1)] == [0] * (burst + 1)
+    wait = rates.acquire("ann")
+    assert wait == 1 / 8 and rates.acquire("ann") == wait, "what was refused has been counted"
+    assert rates.acquire("bob") == 0, "one holds up the other"
     clock.now += wait
-    assert rates.wait("ann") == 0 and rates.wait("ann") > 0
+    assert rates.acquire("ann") == 0 and rates.acquire("ann") > 0
     for _ in range(100):
         clock.now += 1 / 8
-        assert rates.wait("ann") == 0
+        assert rates.acquire("ann") == 0
 
 
 def test_who_guesses_waits_longer_each_time_until_he_has_been_quiet() -> None:
     clock = Clock()
-    failures = Failures(clock)
-    waits = [failures.wait("1.2.3.4") for _ in range(20)]
-    assert waits[:4] == [0.25, 0.5, 1, 2] and waits[-1] == WAIT_MOST
-    assert failures.wait("4.3.2.1") == 0.25
+    failures = LoginThrottle(clock)
+    waits = [failures.record_failure("1.2.3.4") for _ in range(20)]
+    assert waits[:4] == [0.25, 0.5, 1, 2] and waits[-1] == MAX_LOGIN_DELAY
+    assert failures.record_failure("4.3.2.1") == 0.25
     clock.now += 61
-    assert failures.wait("1.2.3.4") == 0.25
+    assert failures.record_failure("1.2.3.4") == 0.25
 
 
 def test_what_is_remembered_of_visitors_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KNOWN_MAX", 100)
-    rates, failures = Rates(10, Clock()), Failures(Clock())
+    monkeypatch.setattr(limits, "MAX_TRACKED_CLIENTS", 100)
+    rates, failures = RateLimiter(10, Clock()), LoginThrottle(Clock())
     for number in range(1_000):
-        rates.wait(str(number))
-        failures.wait(str(number))
-    assert len(rates._due) <= 100 and len(failures._seen) <= 100
+        rates.acquire(str(number))
+        failures.record_failure(str(number))
+    assert len(rates._due) <= 100 and len(failures._failures) <= 100
 
 
 @pytest.mark.parametrize(
@@ -64,7 +69,7 @@ def test_what_is_remembered_of_visitors_is_bounded(monkeypatch: pytest.MonkeyPat
     ],
 )
 def test_the_name_in_a_host_header(host: str, name: str) -> None:
-    assert name_of(host) == name
+    assert parse_host_name(host) == name
 
 
 @pytest.mark.parametrize(
@@ -92,4 +97,4 @@ def test_the_name_in_a_host_header(host: str, name: str) -> None:
 def test_the_names_under_which_it_answers(
     host: str, loopback: bool, allowed: tuple[str, ...], expected: bool
 ) -> None:
-    assert is_expected(host, loopback, allowed) is expected
+    assert is_allowed_host(host, loopback, allowed) is expected

@@ -12,13 +12,13 @@ import httpx
 import pytest
 from starlette.datastructures import Headers
 
-from syncpoint.coordinator.config import Serve
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.server.access.folder import AccessFolder
-from syncpoint.coordinator.server.access.hosts import authority_of
-from syncpoint.coordinator.server.access.proxies import Proxies
-from syncpoint.coordinator.server.access.surroundings import look_around
+from syncpoint.coordinator.server.access.folder import StateDirectory
+from syncpoint.coordinator.server.access.hosts import normalize_authority
+from syncpoint.coordinator.server.access.proxies import TrustedProxies
+from syncpoint.coordinator.server.access.surroundings import check_serve_config
 from syncpoint.coordinator.server.principal import Role
 from tests.support.visiting import House
 
@@ -30,7 +30,7 @@ BEHIND = {"Host": "sync.example", "Origin": "https://sync.example"}
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.WAIT_FIRST", 0.0)
+    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
 
 
 async def login(house: House, role: Role = Role.READER, **headers: str) -> httpx.Response:
@@ -167,10 +167,10 @@ async def test_a_proxy_that_is_not_named_is_told_of_once(
 )
 def test_for_whom_proxies_ask(headers: list[tuple[str, str]], visitor: str) -> None:
     raw = [(name.encode(), value.encode()) for name, value in headers]
-    named = Proxies(("10.0.0.0/8", "localhost"))
-    assert named.visitor("10.0.0.1", Headers(raw=raw)) == visitor
-    assert Proxies().visitor("10.0.0.1", Headers(raw=raw)) == "10.0.0.1"
-    assert named.visitor("192.0.2.9", Headers(raw=raw)) == "192.0.2.9"
+    named = TrustedProxies(("10.0.0.0/8", "localhost"))
+    assert named.client_address("10.0.0.1", Headers(raw=raw)) == visitor
+    assert TrustedProxies().client_address("10.0.0.1", Headers(raw=raw)) == "10.0.0.1"
+    assert named.client_address("192.0.2.9", Headers(raw=raw)) == "192.0.2.9"
 
 
 async def test_everything_below_a_path_leads_below_it(tmp_path: Path) -> None:
@@ -286,8 +286,10 @@ async def test_strangers_hear_whether_it_is_ready_and_nothing_else(tmp_path: Pat
 async def test_names_are_read_however_they_were_written(
     entry: str, authority: str, tmp_path: Path
 ) -> None:
-    assert authority_of(entry) == authority
-    told = [each.message for each in look_around(Serve(hosts=(entry,), proxies=("::1",)))]
+    assert normalize_authority(entry) == authority
+    told = [
+        each.message for each in check_serve_config(ServerConfig(hosts=(entry,), proxies=("::1",)))
+    ]
     assert [repr(entry) in each for each in told] == ([] if authority else [True])
     if authority:
         answer = await House(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
@@ -306,7 +308,9 @@ async def test_names_are_read_however_they_were_written(
     ],
 )
 def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: str) -> None:
-    assert [each.subject for each in look_around(Serve(**place))] == ([setting] if setting else [])
+    assert [each.subject for each in check_serve_config(ServerConfig(**place))] == (
+        [setting] if setting else []
+    )
 
 
 @pytest.mark.parametrize(
@@ -322,21 +326,21 @@ def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: s
 def test_a_key_that_others_may_read_is_found(
     mode: int, user: int, is_found: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = AccessFolder(tmp_path / "it's")
-    folder.make()
-    folder.key()
+    folder = StateDirectory(tmp_path / "it's")
+    folder.create()
+    folder.session_key()
     mounted = folder.path / "key.pem"
     mounted.symlink_to(folder.path / "session.key")
-    place = Serve(key=str(mounted), folder=str(folder.path))
-    assert list(look_around(place)) == [], "a new one is open"
+    place = ServerConfig(key=str(mounted), folder=str(folder.path))
+    assert list(check_serve_config(place)) == [], "a new one is open"
     mounted.chmod(mode)
     monkeypatch.setattr("os.geteuid", lambda: mounted.stat().st_uid + user)
-    found = list(look_around(place))
+    found = list(check_serve_config(place))
     assert [each.subject for each in found] == ["key", "folder"] * is_found
     for each in found:
         command = ["sh", "-c", each.fix.split("`")[1]]
         assert subprocess.run(command, check=False).returncode == 0, each.fix
-    assert list(look_around(place)) == []
+    assert list(check_serve_config(place)) == []
 
 
 @pytest.mark.parametrize(
@@ -352,12 +356,12 @@ def test_a_key_that_others_may_read_is_found(
 )
 def test_what_cannot_work_is_refused(place: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigurationError, match=said):
-        Serve(**place).validate()
+        ServerConfig(**place).validate()
 
 
 def test_a_path_may_be_written_in_any_way_and_is_no_page_of_the_daemon(tmp_path: Path) -> None:
     for path in ("syncpoint", "/syncpoint/", " //syncpoint"):
-        assert Serve(path=path).validate().path == "/syncpoint"
-    assert Serve(path="/").validate().path == ""
+        assert ServerConfig(path=path).validate().path == "/syncpoint"
+    assert ServerConfig(path="/").validate().path == ""
     with pytest.raises(ConfigurationError, match="choose another"):
         House(tmp_path, path="/sagas")

@@ -12,9 +12,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from syncpoint.coordinator.server.access import entrance, limits
-from syncpoint.coordinator.server.access.forgery import csrf_of, form_of
-from syncpoint.coordinator.server.access.limits import WAIT_FIRST
-from syncpoint.coordinator.server.access.routes import principal_of, route
+from syncpoint.coordinator.server.access.forgery import get_csrf_token, read_form
+from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
+from syncpoint.coordinator.server.access.routes import require_principal, route
 from syncpoint.coordinator.server.principal import Role
 from tests.support.visiting import TERMINAL, House
 
@@ -22,12 +22,12 @@ PAGE = {"Accept": "text/html"}
 
 
 async def who(request: Request) -> Response:
-    principal = principal_of(request)
-    return PlainTextResponse(f"{principal.name} {principal.way} {csrf_of(request)}")
+    principal = require_principal(request)
+    return PlainTextResponse(f"{principal.name} {principal.way} {get_csrf_token(request)}")
 
 
 async def change(request: Request) -> Response:
-    form = await form_of(request)
+    form = await read_form(request)
     return PlainTextResponse(f"changed {form.get('what')}")
 
 
@@ -37,7 +37,7 @@ async def fail(request: Request) -> Response:
 
 @pytest.fixture
 def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> House:
-    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.WAIT_FIRST", 0.0)
+    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
     house = House(tmp_path)
     house.app.router.routes += [
         route("/who", who, role=Role.READER),
@@ -113,7 +113,7 @@ async def test_logging_in_leads_nowhere_else(target: str, house: House) -> None:
 async def test_a_link_lets_in_once_and_not_for_long(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    link, visitor = house.entrance.link_once(TERMINAL), house.visitor()
+    link, visitor = house.entrance.create_login_link(TERMINAL), house.visitor()
     assert (await visitor.head(link)).status_code == 200 and not visitor.cookies
     assert (await visitor.get(f"{link}x")).status_code == 401
     answers = await asyncio.gather(visitor.get(link), house.visitor().get(link))
@@ -121,7 +121,7 @@ async def test_a_link_lets_in_once_and_not_for_long(
     told = [(each.by, each.action) for each in house.folder.audit.read().entries]
     assert told == [("tests", "create token")] * 2, "announced, and done"
     monkeypatch.setattr(entrance, "LINK_SECONDS", -1.0)
-    late = house.entrance.link_once(TERMINAL)
+    late = house.entrance.create_login_link(TERMINAL)
     assert (await house.visitor().get(late)).status_code == 401
 
 
@@ -204,7 +204,7 @@ async def test_a_stream_ends_when_its_token_is_revoked(house: House) -> None:
 async def test_what_is_too_large_is_not_read_to_its_end(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "BODY_MAX", 1_000)
+    monkeypatch.setattr(limits, "MAX_BODY_BYTES", 1_000)
     visitor = house.visitor(house.token(Role.OPERATOR))
     assert (await visitor.post("/change", content=b"x" * 1_000)).status_code == 200
     assert (await visitor.post("/change", content=b"x" * 1_001)).status_code == 413
@@ -238,7 +238,7 @@ async def test_a_wrong_token_is_answered_after_a_while(tmp_path: Path) -> None:
     wrong = House(tmp_path).visitor("syncpoint_" + "0" * 12 + "_" + "0" * 64)
     began = time.monotonic()
     assert (await wrong.get("/")).status_code == 401
-    assert time.monotonic() - began >= WAIT_FIRST
+    assert time.monotonic() - began >= INITIAL_LOGIN_DELAY
 
 
 async def test_what_goes_wrong_here_tells_nothing_of_itself(

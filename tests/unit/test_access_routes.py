@@ -119,7 +119,7 @@ async def test_each_role_gets_where_the_table_says_and_nowhere_else(
     """Who shows a token that is over gets as far as somebody without one."""
     visitors = {None: house.visitor(), **{r: house.visitor(house.token(r)) for r in Role}}
     expired = house.visitor(house.token(Role.ADMIN, days=-1))
-    monkeypatch.setattr(limits, "WAIT_FIRST", 0)
+    monkeypatch.setattr(limits, "INITIAL_LOGIN_DELAY", 0)
     for name, needed in TABLE.items():
         method, _, path = name.partition(" ")
         path = re.sub(r"\{[^}]+\}", "x", path)

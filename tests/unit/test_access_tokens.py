@@ -14,10 +14,10 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.server.access import sessions, tokens
-from syncpoint.coordinator.server.access.folder import KEY_BYTES, AccessFolder
-from syncpoint.coordinator.server.access.sessions import Sessions
+from syncpoint.coordinator.server.access.folder import KEY_BYTES, StateDirectory
+from syncpoint.coordinator.server.access.sessions import SessionManager
 from syncpoint.coordinator.server.principal import Principal, Role
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.problems import HTTPProblem
 
 ROOT = Principal("root", Role.ADMIN, "terminal")
 
@@ -40,8 +40,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> AccessFolder:
-    return AccessFolder(tmp_path / "access")
+def folder(tmp_path: Path) -> StateDirectory:
+    return StateDirectory(tmp_path / "access")
 
 
 def test_roles_include_those_before_them() -> None:
@@ -52,7 +52,7 @@ def test_roles_include_those_before_them() -> None:
         )
 
 
-def test_a_token_is_known_until_it_expires(folder: AccessFolder, clock: Clock) -> None:
+def test_a_token_is_known_until_it_expires(folder: StateDirectory, clock: Clock) -> None:
     token, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 0.5)
     assert folder.tokens.find(text) == token
     clock.now_ms += tokens.DAY_MS // 2 - 1
@@ -62,7 +62,7 @@ def test_a_token_is_known_until_it_expires(folder: AccessFolder, clock: Clock) -
     assert folder.tokens.all() == [token] and token.expired
 
 
-def test_what_is_nearly_a_token_is_none(folder: AccessFolder) -> None:
+def test_what_is_nearly_a_token_is_none(folder: StateDirectory) -> None:
     token, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
     other, _ = folder.create_token(ROOT, "bob", Role.ADMIN, 1)
     wrong = text[:-1] + ("0" if text[-1] != "0" else "1")
@@ -73,7 +73,7 @@ def test_what_is_nearly_a_token_is_none(folder: AccessFolder) -> None:
         assert folder.tokens.find(each) is None, each
 
 
-def test_no_file_holds_what_lets_somebody_in(folder: AccessFolder) -> None:
+def test_no_file_holds_what_lets_somebody_in(folder: StateDirectory) -> None:
     _, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
     secret = text.rpartition("_")[2]
     files = list(folder.path.iterdir())
@@ -84,8 +84,10 @@ def test_no_file_holds_what_lets_somebody_in(folder: AccessFolder) -> None:
         assert each.name == "lock" or each.stat().st_mode & 0o077 == 0
 
 
-def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(folder: AccessFolder) -> None:
-    daemon = AccessFolder(folder.path)
+def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(
+    folder: StateDirectory,
+) -> None:
+    daemon = StateDirectory(folder.path)
     kept, kept_text = folder.create_token(ROOT, "ann", Role.READER, 1)
     token, text = folder.create_token(ROOT, "bob", Role.READER, 1)
     _, same_name = folder.create_token(ROOT, "bob", Role.ADMIN, 1)
@@ -99,26 +101,26 @@ def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(folder: Acc
 
 
 def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
-    folder: AccessFolder, monkeypatch: pytest.MonkeyPatch
+    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
     ended = folder.path / "ended"
-    own = Sessions(folder.key(), folder.tokens, ended)
-    cookies = [own.begin(token) for _ in range(3)]
+    own = SessionManager(folder.session_key(), folder.tokens, ended)
+    cookies = [own.create(token) for _ in range(3)]
     assert len(set(cookies)) == 3
     first, second, _ = (own.read(each) for each in cookies)
     assert first is not None and second is not None and first.csrf != second.csrf
-    again = Sessions(AccessFolder(folder.path).key(), folder.tokens, ended)
+    again = SessionManager(StateDirectory(folder.path).session_key(), folder.tokens, ended)
     assert again.read(cookies[0]) == first, "it does not last over a restart"
     (folder.path / "session.key").write_bytes(b"")
-    assert len(folder.key()) == KEY_BYTES, "anybody can sign with no key"
-    assert Sessions(b"another key", folder.tokens, ended).read(cookies[0]) is None
+    assert len(folder.session_key()) == KEY_BYTES, "anybody can sign with no key"
+    assert SessionManager(b"another key", folder.tokens, ended).read(cookies[0]) is None
     assert own.read(cookies[0][:-1]) is None and own.read("") is None
 
-    own.end(first)
+    own.revoke(first)
     assert own.read(cookies[0]) is None and own.read(cookies[1]) == second
     assert again.read(cookies[0]) is None, "its end does not last over a restart"
-    monkeypatch.setattr(sessions, "SECONDS_MAX", -1)
+    monkeypatch.setattr(sessions, "MAX_SESSION_SECONDS", -1)
     assert own.read(cookies[1]) is None
     monkeypatch.undo()
     assert own.read(cookies[1]) == second
@@ -127,40 +129,40 @@ def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
 
 
 def test_who_has_logged_out_is_kept_for_as_long_as_his_cookie_could_count(
-    folder: AccessFolder,
+    folder: StateDirectory,
 ) -> None:
     token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
     ended = folder.path / "ended"
-    own = Sessions(folder.key(), folder.tokens, ended)
-    first, second, third = (own.read(own.begin(token)) for _ in range(3))
+    own = SessionManager(folder.session_key(), folder.tokens, ended)
+    first, second, third = (own.read(own.create(token)) for _ in range(3))
     assert first is not None and second is not None and third is not None
-    own.end(first)
-    own.end(second)
-    long_ago = time.time() - sessions.SECONDS_MAX - 1
+    own.revoke(first)
+    own.revoke(second)
+    long_ago = time.time() - sessions.MAX_SESSION_SECONDS - 1
     os.utime(ended / first.id, (long_ago, long_ago))
-    own.end(third)
+    own.revoke(third)
     assert {each.name for each in ended.iterdir()} == {second.id, third.id}
 
     shutil.rmtree(ended)
     ended.write_text("no folder")
-    with pytest.raises(Problem, match="you are still logged in"):
-        own.end(first)
+    with pytest.raises(HTTPProblem, match="you are still logged in"):
+        own.revoke(first)
 
 
-def test_a_folder_or_a_file_that_is_not_right_lets_nobody_in(folder: AccessFolder) -> None:
+def test_a_folder_or_a_file_that_is_not_right_lets_nobody_in(folder: StateDirectory) -> None:
     _, text = folder.create_token(ROOT, "ann", Role.READER, 1)
     folder.tokens.path.write_text("[{}]")
     with pytest.raises(ConfigurationError, match="every login is refused"):
         folder.tokens.find(text)
     folder.path.chmod(0o770)
     with pytest.raises(ConfigurationError, match=r"other users may write in .*chmod go-w"):
-        folder.make()
+        folder.create()
     with pytest.raises(ConfigurationError, match="name another as `folder` of the table"):
-        AccessFolder(folder.path / "absent" / "access").make()
+        StateDirectory(folder.path / "absent" / "access").create()
 
 
 def test_who_is_not_the_daemons_user_is_told_so_and_deletes_nothing(
-    folder: AccessFolder, monkeypatch: pytest.MonkeyPatch
+    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path) -> bytes:
         raise PermissionError(errno.EACCES, "Permission denied")
@@ -168,13 +170,13 @@ def test_who_is_not_the_daemons_user_is_told_so_and_deletes_nothing(
     folder.create_token(ROOT, "ann", Role.READER, 1)
     monkeypatch.setattr(Path, "read_bytes", refuse)
     with pytest.raises(ConfigurationError, match="do this as the daemon's user"):
-        AccessFolder(folder.path).tokens.all()
+        StateDirectory(folder.path).tokens.all()
 
 
 def test_what_cannot_be_written_is_named_and_leaves_nothing(
-    folder: AccessFolder, monkeypatch: pytest.MonkeyPatch
+    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder.make()
+    folder.create()
     folder.tokens.create("ann", Role.READER, 1)
     before = sorted(folder.path.iterdir())
 
@@ -189,8 +191,8 @@ def test_what_cannot_be_written_is_named_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("name", ["", "a b", "x" * 65, "a\nb", "<b>", "a/b"])
-def test_a_name_is_a_word(name: str, folder: AccessFolder) -> None:
-    folder.make()
+def test_a_name_is_a_word(name: str, folder: StateDirectory) -> None:
+    folder.create()
     with pytest.raises(ConfigurationError, match="give 1 to 64 letters"):
         folder.tokens.create(name, Role.READER, 1)
 
@@ -204,6 +206,6 @@ def test_the_command_gives_a_program_the_token(
     assert main([*arguments]) == 0
     output, errors = capsys.readouterr()
     told = json.loads(output)
-    found = AccessFolder(tmp_path / "log.db.access").tokens.find(told["token"])
+    found = StateDirectory(tmp_path / "log.db.access").tokens.find(told["token"])
     assert found is not None and errors == ""
     assert (found.id, told["name"], told["role"]) == (told["id"], "ann", "operator")

@@ -13,7 +13,7 @@ import uvloop
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.saga.loop import Loop, verify_asyncio
+from syncpoint.saga.loop import DeterministicLoop, verify_asyncio
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -42,9 +42,9 @@ def test_nested_loop_runs_its_tasks_and_restores_the_outer_task(run):
 
     async def check():
         before = await describe()
-        inner = Loop("inner", 0)
+        inner = DeterministicLoop("inner", 0)
         task = inner.create_task(describe())
-        inner.run_until_all_wait()
+        inner.run_until_blocked()
         assert task.result() == (inner, task)
         assert await describe() == before
         verify_asyncio.__wrapped__()
@@ -55,11 +55,11 @@ def test_nested_loop_runs_its_tasks_and_restores_the_outer_task(run):
 
 
 def test_cancelled_timer_is_reported_to_the_loop():
-    loop = Loop("timers", 0)
+    loop = DeterministicLoop("timers", 0)
     timer = loop.call_later(60, print)
-    assert loop.is_asleep
+    assert loop.has_timers
     timer.cancel()
-    assert not loop.is_asleep
+    assert not loop.has_timers
 
 
 def test_unretrieved_exception_is_detected_and_can_be_suppressed(run):

@@ -15,23 +15,23 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
-from syncpoint.coordinator.server.audit import TEXT_MAX, Audit
+from syncpoint.coordinator.server.audit import MAX_TEXT_LENGTH, AuditLog
 from syncpoint.coordinator.server.principal import Principal, Role
 
 ANN = Principal("ann", Role.RESOLVER, "token")
 
 
 @pytest.fixture
-def audit(tmp_path: Path) -> Audit:
-    return Audit(tmp_path / "audit.jsonl")
+def audit(tmp_path: Path) -> AuditLog:
+    return AuditLog(tmp_path / "audit.jsonl")
 
 
-def fill(audit: Audit, count: int) -> None:
+def fill(audit: AuditLog, count: int) -> None:
     for number in range(count):
         audit.write(ANN, "resolve", f"transaction {number}", "it blocks others")
 
 
-async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: Audit) -> None:
+async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: AuditLog) -> None:
     async with audit.action(ANN, "resolve", "t1", "it\nblocks") as outcome:
         (announced,) = audit.read().entries
         assert (announced.action, announced.target, announced.reason) == (
@@ -47,7 +47,7 @@ async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: Audi
     assert audit.verify().problems == ()
 
 
-async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: Audit) -> None:
+async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: AuditLog) -> None:
     with pytest.raises(ZeroDivisionError):
         async with audit.action(ANN, "retry", "t1"):
             raise ZeroDivisionError("a secret")
@@ -68,7 +68,7 @@ async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: Audit) 
 
 
 async def test_what_cannot_be_announced_is_not_done(
-    audit: Audit, monkeypatch: pytest.MonkeyPatch
+    audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(audit, 2)
     before = audit.path.read_bytes()
@@ -84,9 +84,9 @@ async def test_what_cannot_be_announced_is_not_done(
 
 
 async def test_pages_are_newest_first_and_meet_every_line_once(
-    audit: Audit, monkeypatch: pytest.MonkeyPatch
+    audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.server.audit.BLOCK", 1_000)  # some lines
+    monkeypatch.setattr("syncpoint.coordinator.server.audit.READ_BLOCK_SIZE", 1_000)  # some lines
     assert (await audit.page()).entries == ()
     fill(audit, 70)
     seen, older = [], None
@@ -141,7 +141,7 @@ def last_changed(lines: list[bytes]) -> None:
     "damage",
     [changed, recomputed, dropped, dropped_first, repeated, swapped, spaced, last_changed],
 )
-def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: Audit) -> None:
+def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: AuditLog) -> None:
     fill(audit, 8)
     assert audit.verify().problems == ()
     lines = audit.path.read_bytes().splitlines(keepends=True)
@@ -150,7 +150,7 @@ def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: A
     assert audit.verify().problems
 
 
-def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: Audit) -> None:
+def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: AuditLog) -> None:
     fill(audit, 8)
     kept = audit.verify().last
     assert audit.verify(kept).problems == ()
@@ -161,7 +161,7 @@ def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: Audit) -
     assert "lines were taken away" in problem
 
 
-def test_what_a_crash_has_cut_off_is_no_damage(audit: Audit) -> None:
+def test_what_a_crash_has_cut_off_is_no_damage(audit: AuditLog) -> None:
     fill(audit, 3)
     whole = audit.path.read_bytes()
     audit.path.write_bytes(whole + whole[:40])
@@ -170,28 +170,28 @@ def test_what_a_crash_has_cut_off_is_no_damage(audit: Audit) -> None:
     assert (audit.verify().lines, audit.verify().problems) == (4, ())
 
 
-def test_nothing_is_added_to_a_line_that_was_changed(audit: Audit) -> None:
+def test_nothing_is_added_to_a_line_that_was_changed(audit: AuditLog) -> None:
     fill(audit, 2)
     audit.path.write_bytes(audit.path.read_bytes().replace(b"ann", b"bob"))
     with pytest.raises(AuditUnavailable, match="keep the file as evidence"):
         fill(audit, 1)
 
 
-def test_who_writes_at_once_shares_one_chain(audit: Audit) -> None:
+def test_who_writes_at_once_shares_one_chain(audit: AuditLog) -> None:
     """Each opens the file anew, so that the lock is between them as it is between processes."""
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda _: fill(Audit(audit.path), 20), range(4)))
+        list(pool.map(lambda _: fill(AuditLog(audit.path), 20), range(4)))
     found = audit.verify()
     assert (found.lines, found.problems) == (80, ())
 
 
-def test_a_line_is_one_line_and_has_its_limits(audit: Audit) -> None:
+def test_a_line_is_one_line_and_has_its_limits(audit: AuditLog) -> None:
     audit.write(
         Principal("x" * 5000, Role.READER, "token"), "a\r\nb", '"}\n{', "\u2028é\x00" * 2000
     )
     (entry,) = audit.read().entries
     assert len(audit.path.read_bytes().splitlines()) == 1
-    assert entry.action == "a b" and len(entry.by) == len(entry.reason) == TEXT_MAX
+    assert entry.action == "a b" and len(entry.by) == len(entry.reason) == MAX_TEXT_LENGTH
     assert re.fullmatch("[0-9a-f]{64}", entry.hash) and audit.path.stat().st_mode & 0o777 == 0o600
 
 
@@ -201,7 +201,7 @@ def test_the_command_names_what_an_action_on_many_was_for_and_stays_in_its_line(
     config = tmp_path / "syncpoint.toml"
     config.write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
     (tmp_path / "log.db.access").mkdir(mode=0o700)
-    audit = Audit(tmp_path / "log.db.access/audit.jsonl")
+    audit = AuditLog(tmp_path / "log.db.access/audit.jsonl")
     audit.write(ANN, "cancel-saga", "a\n  b\x1b", "\u202ewhy")
     ids = [f"order {number}" for number in range(12)]
     audit.write(ANN, "cancel-sagas", "all", "why", targets=ids)
@@ -214,7 +214,9 @@ def test_the_command_names_what_an_action_on_many_was_for_and_stays_in_its_line(
     assert second.endswith(r"  ann  cancel-saga a\n  b\x1b: \u202ewhy")
 
 
-def test_a_log_that_belongs_to_somebody_else(audit: Audit, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_that_belongs_to_somebody_else(
+    audit: AuditLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*mode: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
@@ -224,6 +226,6 @@ def test_a_log_that_belongs_to_somebody_else(audit: Audit, monkeypatch: pytest.M
             ask()
 
 
-def test_a_log_that_is_not_there(audit: Audit) -> None:
+def test_a_log_that_is_not_there(audit: AuditLog) -> None:
     with pytest.raises(ConfigurationError, match="cannot be read: No such file"):
         audit.verify()

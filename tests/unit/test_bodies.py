@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.bodies import read_json
-from syncpoint.coordinator.server.desk import ACTS
+from syncpoint.coordinator.server.bodies import parse_json_body
+from syncpoint.coordinator.server.desk import ACTION_ENDPOINTS
 from syncpoint.coordinator.server.principal import Role
 from tests.support.dashboard_place import API, Place
 
@@ -31,10 +31,12 @@ NO_JSON = {
 async def test_every_route_refuses_what_is_no_json(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "WAIT_FIRST", 0.0)  # who guesses tokens waits longer and longer
+    monkeypatch.setattr(
+        limits, "INITIAL_LOGIN_DELAY", 0.0
+    )  # who guesses tokens waits longer and longer
     place = Place(tmp_path)
     admin = place.visitors[Role.ADMIN]
-    for act in ACTS:
+    for act in ACTION_ENDPOINTS:
         path = API + act.path.replace("{target:path}", "x").replace("{target}", "x")
         for name, body in NO_JSON.items():
             answer = await admin.post(path, content=body)
@@ -51,4 +53,4 @@ async def test_every_route_refuses_what_is_no_json(
 
 @pytest.mark.parametrize("text", ["", "  \n", "\ufeff{}"])
 def test_an_empty_body_and_one_with_a_mark_are_fine(text: str) -> None:
-    assert read_json(text.encode()) == {}
+    assert parse_json_body(text.encode()) == {}

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, TransactionError
-from syncpoint.coordinator.transaction.unawaited import HandedOut
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 from syncpoint.kafka import Kafka
-from syncpoint.participants.postgres.enlisting import Enlisting
+from syncpoint.participants.postgres.enlisting import EnlistmentHandle
 from syncpoint.postgres import PostgreSQL
 
 accounts = PostgreSQL("accounts", "postgresql://app@db1/accounts")
@@ -52,7 +52,7 @@ def test_outside_a_transaction(verb: Callable[[], Any]) -> None:
 def test_a_forgotten_await_is_named() -> None:
     async def ask() -> None: ...
 
-    connection: Any = Enlisting("accounts.connection()", ask, HandedOut())
+    connection: Any = EnlistmentHandle("accounts.connection()", ask, AwaitTracker())
     with pytest.raises(AttributeError, match=r"'execute': write `await accounts.connection\(\)`"):
         connection.execute("SELECT 1")
     assert not hasattr(connection, "execute")

@@ -98,7 +98,7 @@ def test_a_record_with_a_changed_byte_is_refused(place: int, value: int) -> None
 
 
 def verdict_and_log(data: bytes, *, log: LogId, transaction: TransactionId) -> object:
-    return codec.verdict_of(data, transaction=transaction)
+    return codec.decode_verdict(data, transaction=transaction)
 
 
 def test_a_record_under_another_id_is_refused() -> None:
@@ -182,7 +182,7 @@ def test_a_malformed_transaction_id_is_refused(text: str) -> None:
 
 def test_a_record_has_a_limit() -> None:
     decision = Decision(Verdict.COMMIT, (branch(),))
-    room = codec.RECORD_BYTES_MAX - 100
+    room = codec.MAX_RECORD_BYTES - 100
     assert codec.encode(decision, b"x" * room, log=LOG, transaction=TRANSACTION)
     with pytest.raises(ValueError, match="attach less"):
-        codec.encode(decision, b"x" * codec.RECORD_BYTES_MAX, log=LOG, transaction=TRANSACTION)
+        codec.encode(decision, b"x" * codec.MAX_RECORD_BYTES, log=LOG, transaction=TRANSACTION)

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from syncpoint.coordinator.log.commit_delay import TURNS_MOST, CommitDelay
+from syncpoint.coordinator.log.commit_delay import MAX_ITERATIONS, CommitDelay
 
 
 async def turns_waited(delay: CommitDelay) -> int:
@@ -30,7 +30,7 @@ async def test_the_more_came_last_time_the_longer_it_waits(monkeypatch: pytest.M
     for delay.siblings in (0, 1, 2, 100, 1_000):
         waited.append(await turns_waited(delay))
     assert waited == sorted(waited)
-    assert 0 < waited[1] < waited[2] < waited[3] == waited[4] == TURNS_MOST
+    assert 0 < waited[1] < waited[2] < waited[3] == waited[4] == MAX_ITERATIONS
 
 
 async def test_long_turns_cut_it_short(monkeypatch: pytest.MonkeyPatch) -> None:

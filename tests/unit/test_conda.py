@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.extras import to_install
+from syncpoint.coordinator.extras import install_command
 from tests.support.channel import PLACE, add
 
 
@@ -28,7 +28,7 @@ def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for version in ("18.1", "18.2", "19.0"):
         add(folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PLACE}\n")
     monkeypatch.setattr(conda, "CHANNEL", folder.as_uri())
-    monkeypatch.setattr(downloads, "PAUSES", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
     return folder
 
@@ -40,22 +40,22 @@ def left_in(cache: Path) -> list[str]:
 def test_the_newest_of_a_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = conda.installed("db", "18", cache)
+    folder = conda.ensure_installed("db", "18", cache)
     # It knows by name the folder where it stands, and not the one where it was unpacked.
     assert (folder / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {folder}\n"
     assert "downloading db 18 from " in capsys.readouterr().err
-    assert conda.installed("db", "18", cache) == folder
+    assert conda.ensure_installed("db", "18", cache) == folder
     assert capsys.readouterr().err == ""
     assert left_in(cache) == ["db-18"]
 
 
 async def test_an_event_loop_of_the_caller_is_no_hindrance(cache: Path) -> None:
-    assert (conda.installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_what_the_channel_does_not_have_is_named(cache: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"gives no db 20: ") as told:
-        conda.installed("db", "20", cache)
+        conda.ensure_installed("db", "20", cache)
     assert "\n" not in str(told.value)
     assert left_in(cache) == []
 
@@ -63,7 +63,7 @@ def test_what_the_channel_does_not_have_is_named(cache: Path) -> None:
 def test_a_package_that_came_broken_leaves_nothing(channel: Path, cache: Path) -> None:
     (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
     with pytest.raises(ConfigurationError, match=r"gives no db 19: "):
-        conda.installed("db", "19", cache)
+        conda.ensure_installed("db", "19", cache)
     assert left_in(cache) == []
 
 
@@ -74,10 +74,10 @@ def test_a_package_that_came_broken_once_is_fetched_again(
     whole = archive.read_bytes()
     archive.write_bytes(b"half of it")
     monkeypatch.setattr(downloads, "sleep", lambda _: archive.write_bytes(whole))
-    assert (conda.installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_the_package_that_installs_is_named(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rattler", None)
-    with pytest.raises(ConfigurationError, match=re.escape(to_install("demo"))):
-        conda.installed("db", "18", cache)
+    with pytest.raises(ConfigurationError, match=re.escape(install_command("demo"))):
+        conda.ensure_installed("db", "18", cache)

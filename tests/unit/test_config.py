@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator import config
-from syncpoint.coordinator.config import KEYS, Serve, Settings
+from syncpoint.coordinator.config import KEYS, ServerConfig, Settings
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
@@ -50,7 +50,7 @@ def test_a_mistyped_key_of_the_file(tmp_path: Path, key: str) -> None:
     ("table", "field"),
     [
         (table, field)
-        for table, kind in (("settings", Settings), ("serve", Serve))
+        for table, kind in (("settings", Settings), ("serve", ServerConfig))
         for field in kind.__struct_fields__
     ],
 )
@@ -87,7 +87,7 @@ def test_a_participant_without_its_place(tmp_path: Path, kind: str) -> None:
 
 def test_a_word_that_is_near_to_none_is_answered_with_all(tmp_path: Path) -> None:
     message = refusal(write(tmp_path, "[serve]", "tls = true"))
-    known = ", ".join(Serve.__struct_fields__)
+    known = ", ".join(ServerConfig.__struct_fields__)
     assert message.endswith(f"unknown key 'serve.tls': there are {known}")
 
 
@@ -110,7 +110,7 @@ def test_numbers_may_come_from_the_environment(
     monkeypatch.setenv("PORT", "808")
     monkeypatch.setenv("CREDENTIALS", "secrets")
     read = config.load(file)
-    assert read.serve == Serve(port=808)
+    assert read.serve == ServerConfig(port=808)
     assert read.settings.drain_timeout == 2.5
     Coordinator.from_config(file)
     monkeypatch.setenv("PORT", "http")
@@ -206,7 +206,7 @@ def test_a_log_in_a_file_is_beside_the_configuration(
 
 def test_the_address_of_the_lra_coordinator_as_clients_need_it() -> None:
     def url(written: str) -> str:
-        return Serve(lra_url=written).validate().lra_url
+        return ServerConfig(lra_url=written).validate().lra_url
 
     for written in ("http://lra.example", "http://lra.example/lra-coordinator/ "):
         assert url(written) == "http://lra.example/lra-coordinator"

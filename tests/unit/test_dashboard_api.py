@@ -11,10 +11,17 @@ from typing import Any, NoReturn
 import pytest
 
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.log.base import Incident, Mark, Proposal
-from syncpoint.coordinator.model import ABORT, Decision, Ending, EndingKind, Verdict, id_floor
+from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
+from syncpoint.coordinator.model import (
+    ABORT,
+    BranchOutcome,
+    BranchOutcomeKind,
+    Decision,
+    Verdict,
+    id_floor,
+)
 from syncpoint.coordinator.server.principal import Role
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 from tests.support.dashboard_place import DEAD, Place
 from tests.support.visiting import TERMINAL
 
@@ -63,7 +70,7 @@ async def test_what_has_ended_is_listed_by_outcome_with_the_newest_first(place: 
             await log.propose(Proposal(transaction, ABORT))
             continue
         await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, (branch,))))
-        await log.finish([Mark(transaction, branch.id)])
+        await log.finish([CompletionMark(transaction, branch.id)])
         committed.append(transaction)
     await place.look()
     found: list[str] = []
@@ -145,7 +152,7 @@ async def test_what_a_dead_member_left_is_ended_in_bulk_as_the_preview_said(plac
 async def test_a_heuristic_ending_is_told_and_acknowledged(place: Place) -> None:
     transaction = place.leave(place.stock)
     gid = place.stock.prepared.popitem()[0]
-    kind = EndingKind.HEURISTIC_ROLLBACK
+    kind = BranchOutcomeKind.HEURISTIC_ROLLBACK
     incident = Incident(gid, "stock", kind, "somebody typed ROLLBACK PREPARED", now_ms())
     await place.coordinator.engine().log.report(incident)
     await place.look()
@@ -181,15 +188,17 @@ async def test_who_is_away_or_has_ended_a_branch_is_named_once(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transaction = place.leave(place.stock)
-    place.stock.endings["rollback"] = Ending(EndingKind.HEURISTIC_COMMIT, "it was typed")
+    place.stock.endings["rollback"] = BranchOutcome(
+        BranchOutcomeKind.HEURISTIC_COMMIT, "it was typed"
+    )
     body = {"reason": "why", "version": await place.version(transaction), "dry_run": False}
-    logger, chronicle = logging.getLogger("syncpoint"), place.house.desk.watcher.chronicle
+    logger, chronicle = logging.getLogger("syncpoint"), place.house.desk.poller.timelines
     logger.addHandler(chronicle)
     try:
         await place.post(f"/transactions/{transaction}/retry", body)
     finally:
         logger.removeHandler(chronicle)
-    told = {(each.by, each.text) for each in chronicle.of(transaction)}
+    told = {(each.by, each.text) for each in chronicle.get_events(transaction)}
     assert ("stock", "ended with a heuristic commit: it was typed") in told
 
     async def refuse() -> NoReturn:
@@ -215,7 +224,7 @@ async def test_answers_may_be_read_in_a_terminal(place: Place) -> None:
     await place.house.folder.audit.record(TERMINAL, "abort", odd)
     audit, missing = await place.get("/audit"), await place.get(f"/members/{odd}")
     assert audit.json()["entries"][0]["target"] == odd and odd in missing.json()["detail"]
-    assert visible(audit.text + missing.text) == audit.text + missing.text
+    assert escape_text(audit.text + missing.text) == audit.text + missing.text
 
 
 async def test_a_daemon_that_waits_for_its_log_says_so(tmp_path: Path) -> None:

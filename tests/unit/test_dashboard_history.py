@@ -4,35 +4,35 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.engine.measures import BOUNDS, Times
-from syncpoint.coordinator.members.base import Beat, Tally
+from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS, Histogram
+from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.server.charts import WIDTH, charts, minutes, shown_seconds
-from syncpoint.coordinator.server.history import SPAN_MS, SPANS, History, quantile
+from syncpoint.coordinator.server.charts import WIDTH, build_charts, chart_minutes, format_duration
+from syncpoint.coordinator.server.history import BUCKET_COUNT, BUCKET_MS, TimeSeries, quantile
 
 ONE, TWO = MemberId("1" * 16), MemberId("2" * 16)
-NOON_MS = 1_800_000_000_000 - 1_800_000_000_000 % SPAN_MS
+NOON_MS = 1_800_000_000_000 - 1_800_000_000_000 % BUCKET_MS
 
 
-def beat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Beat:
-    times = Times()
+def beat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Heartbeat:
+    times = Histogram()
     for _ in range(committed):
         times.add(seconds)
-    return Beat(0, 1, tally=Tally(committed, aborted, took=tuple(times.counts)))
+    return Heartbeat(0, 1, tally=MemberCounters(committed, aborted, took=tuple(times.counts)))
 
 
 def test_what_members_count_is_added_up_from_their_first_sight_on() -> None:
-    history = History()
+    history = TimeSeries()
     history.add({ONE: beat(100)}, 0, NOON_MS)
     history.add({ONE: beat(130), TWO: beat(7)}, 3, NOON_MS + 1)
-    history.add({ONE: beat(131, aborted=2), TWO: beat(9)}, 1, NOON_MS + SPAN_MS)
+    history.add({ONE: beat(131, aborted=2), TWO: beat(9)}, 1, NOON_MS + BUCKET_MS)
     first, second = history.spans
     assert (first.committed, first.in_doubt, sum(first.took)) == (30, 3, 30)
     assert (second.committed, second.aborted, second.in_doubt) == (3, 2, 1)
 
 
 def test_a_member_that_was_away_is_not_counted_twice() -> None:
-    history = History()
+    history = TimeSeries()
     history.add({ONE: beat(10)}, 0, NOON_MS)
     history.add({}, 0, NOON_MS + 1)
     history.add({ONE: beat(50)}, 0, NOON_MS + 2)
@@ -40,36 +40,36 @@ def test_a_member_that_was_away_is_not_counted_twice() -> None:
 
 
 def test_an_hour_is_kept_and_time_without_a_look_is_empty() -> None:
-    history = History()
+    history = TimeSeries()
     history.add({ONE: beat(0)}, 0, NOON_MS)
-    history.add({ONE: beat(4)}, 0, NOON_MS + 3 * SPAN_MS)
+    history.add({ONE: beat(4)}, 0, NOON_MS + 3 * BUCKET_MS)
     assert [each.committed for each in history.spans] == [0, 0, 0, 4]
-    history.add({ONE: beat(5)}, 0, NOON_MS + 1000 * SPAN_MS)
-    assert len(history.spans) == SPANS
-    assert history.spans[-1].at_ms == NOON_MS + 1000 * SPAN_MS
+    history.add({ONE: beat(5)}, 0, NOON_MS + 1000 * BUCKET_MS)
+    assert len(history.spans) == BUCKET_COUNT
+    assert history.spans[-1].at_ms == NOON_MS + 1000 * BUCKET_MS
     history.add({ONE: beat(6)}, 0, NOON_MS)
     assert [each.committed for each in history.spans] == [1], "the clock was set back"
 
 
 @pytest.mark.parametrize("part", [0.5, 0.95, 0.99])
 def test_a_quantile_lies_within_its_bounds(part: float) -> None:
-    times = Times()
+    times = Histogram()
     for number in range(1, 1001):
         times.add(number / 1000)
     found = quantile(times.counts, part)
     assert found is not None
-    low = max((bound for bound in BOUNDS if bound < part), default=0.0)
-    assert low <= found <= min(bound for bound in BOUNDS if bound >= part)
+    low = max((bound for bound in BUCKET_BOUNDS if bound < part), default=0.0)
+    assert low <= found <= min(bound for bound in BUCKET_BOUNDS if bound >= part)
     assert quantile([0] * len(times.counts), part) is None
 
 
 def test_charts_show_as_much_as_there_is() -> None:
-    history = History()
-    assert all(chart.is_empty for chart in charts(list(history.spans)))
+    history = TimeSeries()
+    assert all(chart.is_empty for chart in build_charts(list(history.spans)))
     history.add({ONE: beat(0)}, 0, NOON_MS)
     history.add({ONE: beat(8)}, 0, NOON_MS + 1)
-    outcomes, latency, doubt = charts(list(history.spans))
-    assert minutes(list(history.spans)) == 10
+    outcomes, latency, doubt = build_charts(list(history.spans))
+    assert chart_minutes(list(history.spans)) == 10
     assert (outcomes.top, outcomes.lines[0].latest, outcomes.is_empty) == ("10", "8", False)
     assert latency.lines[0].latest.endswith("ms") and doubt.is_empty
     x, told = outcomes.hints[0]
@@ -77,5 +77,5 @@ def test_charts_show_as_much_as_there_is() -> None:
 
 
 def test_durations_have_the_digits_that_they_deserve() -> None:
-    told = [shown_seconds(each) for each in (None, 0.00025, 0.0123, 0.9, 12.34)]
+    told = [format_duration(each) for each in (None, 0.00025, 0.0123, 0.9, 12.34)]
     assert told == ["-", "250 µs", "12.3 ms", "900 ms", "12.3 s"]

@@ -23,13 +23,13 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from syncpoint.coordinator.server.openapi import document
+from syncpoint.coordinator.server.openapi import build_openapi_document
 from syncpoint.coordinator.server.principal import Role
 from tests.support.dashboard_place import API, Place
 
 REFERENCE = re.compile(r'"\$ref":"#/components/schemas/([^"]+)"')
-PATHS = document(API)["paths"]
-SCHEMA = schemathesis.openapi.from_dict(document(API))
+PATHS = build_openapi_document(API)["paths"]
+SCHEMA = schemathesis.openapi.from_dict(build_openapi_document(API))
 OPERATIONS = [
     (path, method)
     for path, operations in PATHS.items()

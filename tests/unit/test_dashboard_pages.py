@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from syncpoint.coordinator.server.answers import Need, Needs
-from syncpoint.coordinator.server.redacting import redacted
+from syncpoint.coordinator.server.answers import AttentionItem, AttentionList
+from syncpoint.coordinator.server.redacting import redact
 from tests.support.dashboard_place import Place
 
 
@@ -23,7 +23,7 @@ async def test_a_timeline_of_several_days_has_their_dates(tmp_path: Path) -> Non
 
 def test_readers_see_why_a_saga_is_parked_without_the_text_of_the_exception() -> None:
     told = "the compensation of release failed 3 times, last: OSError: canary: no room"
-    need = Need(
+    need = AttentionItem(
         kind="a saga is parked",
         subject="order-1",
         where="release",
@@ -32,6 +32,6 @@ def test_readers_see_why_a_saga_is_parked_without_the_text_of_the_exception() ->
         next="mend it",
         page="/sagas/order-1",
     )
-    shown = redacted(Needs([need]))
-    assert isinstance(shown, Needs)
+    shown = redact(AttentionList([need]))
+    assert isinstance(shown, AttentionList)
     assert shown.needs[0].evidence == "the compensation of release failed 3 times"

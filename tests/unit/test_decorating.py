@@ -18,7 +18,7 @@ from syncpoint import (
 )
 from syncpoint.coordinator.transaction import decorator
 from syncpoint.coordinator.transaction.context import current
-from syncpoint.coordinator.transaction.decorator import another_attempt_may_help, pause_before
+from syncpoint.coordinator.transaction.decorator import backoff_delay, is_retryable
 from syncpoint.participants.memory import Memory
 
 
@@ -55,24 +55,24 @@ def caused_by(cause: Exception) -> Exception:
     ],
 )
 def test_which_errors_another_attempt_may_help(error: Exception, helps: bool) -> None:
-    assert another_attempt_may_help(error) is helps
+    assert is_retryable(error) is helps
 
 
 def test_an_unknown_outcome_is_never_tried_again() -> None:
     unknown = OutcomeUnknown("lost", transaction_id=TransactionId("0" * 36))
     unknown.__cause__ = SerializationFailure()
-    assert not another_attempt_may_help(unknown)
+    assert not is_retryable(unknown)
 
 
 def test_the_pause_grows_up_to_its_bound_and_has_full_jitter() -> None:
-    pauses = [[pause_before(attempt) for _ in range(200)] for attempt in (1, 3, 50)]
+    pauses = [[backoff_delay(attempt) for _ in range(200)] for attempt in (1, 3, 50)]
     assert max(pauses[0]) <= 0.1 < max(pauses[1]) <= 0.4 < max(pauses[2]) <= 2.0
     assert min(pauses[2]) < 0.2
 
 
 @pytest.fixture
 def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decorator, "pause_before", lambda attempt: 0.0)
+    monkeypatch.setattr(decorator, "backoff_delay", lambda attempt: 0.0)
 
 
 def failing(times: int) -> Callable[[], None]:

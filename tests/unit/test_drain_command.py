@@ -9,18 +9,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint.coordinator.commands.drain import EXIT_LEFT, run
+from syncpoint.coordinator.commands.drain import EXIT_PENDING, run
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from tests.unit.scripted import QUICK, Scripted
 
 
 class Hanging(Scripted):
     """Holds a branch that a dead member left, whose rollback never gets an answer."""
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         transaction = TransactionId(id_floor(now_ms()))
         xid = Xid(binding.log, MemberId("d" * 16), transaction, BranchId("b" * 16))
         self.prepared = {str(xid): Branch(xid, self.name)}
@@ -33,7 +33,7 @@ def test_its_time_bounds_a_round_too(capsys: pytest.CaptureFixture[str]) -> None
     stock = Hanging("stock")
     coordinator = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
     began = time.monotonic()
-    assert run(coordinator, timeout=0, as_json=True) == EXIT_LEFT
+    assert run(coordinator, timeout=0, as_json=True) == EXIT_PENDING
     assert time.monotonic() - began < settings.timeout_max / 2, "it was not waited for"
     told: dict[str, Any] = json.loads(capsys.readouterr().out)
     assert [each["phase"] for each in told["left"]] == ["rolling back"]

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.engine.engine import Duty
+from syncpoint.coordinator.engine.engine import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.members.base import Beat, DrainOrder
+from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.server import acting_on_members
 from syncpoint.coordinator.server.principal import Role
@@ -24,22 +24,30 @@ DRAIN = DrainOrder(1, True, "ann", "a new release", 0)
 
 def test_of_two_orders_given_at_once_one_is_obeyed_and_both_are_answered() -> None:
     other = DrainOrder(1, False, "bob", "it is needed", 0)
-    duty, ann, bob = Duty(HERE), Duty(THERE), Duty(ELSEWHERE)
-    ann.given[HERE], bob.given[HERE] = DRAIN, other
-    told = {THERE: Beat(0, 1, orders=ann.given), ELSEWHERE: Beat(0, 1, orders=bob.given)}
-    assert duty.hear(told)
-    assert duty.obeys in (DRAIN, other)
-    assert not duty.hear(told), "it has obeyed already"
+    duty, ann, bob = DrainState(HERE), DrainState(THERE), DrainState(ELSEWHERE)
+    ann.issued_orders[HERE], bob.issued_orders[HERE] = DRAIN, other
+    told = {
+        THERE: Heartbeat(0, 1, orders=ann.issued_orders),
+        ELSEWHERE: Heartbeat(0, 1, orders=bob.issued_orders),
+    }
+    assert duty.update(told)
+    assert duty.current_order in (DRAIN, other)
+    assert not duty.update(told), "it has obeyed already"
     for each in (ann, bob):
-        assert not each.hear({HERE: Beat(0, 1)}) and each.given, "it has not answered yet"
-        assert not each.hear({HERE: Beat(0, 2, obeys=duty.obeys)}) and not each.given
+        assert not each.update({HERE: Heartbeat(0, 1)}) and each.issued_orders, (
+            "it has not answered yet"
+        )
+        assert (
+            not each.update({HERE: Heartbeat(0, 2, obeys=duty.current_order)})
+            and not each.issued_orders
+        )
 
 
 def test_nobody_goes_on_asking_a_member_that_is_dead() -> None:
-    duty = Duty(THERE)
-    duty.given[HERE] = DRAIN
-    duty.hear({THERE: Beat(0, 1)})
-    assert not duty.given
+    duty = DrainState(THERE)
+    duty.issued_orders[HERE] = DRAIN
+    duty.update({THERE: Heartbeat(0, 1)})
+    assert not duty.issued_orders
 
 
 async def test_a_saga_goes_on_where_no_other_may_begin() -> None:
@@ -49,7 +57,7 @@ async def test_a_saga_goes_on_where_no_other_may_begin() -> None:
         handle = await shop.place_order.start(Order("ada"))
         await until(lambda: shop.did)
         engine = shop.coordinator.engine()
-        engine.duty.given[engine.member] = DRAIN
+        engine.drain_state.issued_orders[engine.member] = DRAIN
         await until(lambda: shop.coordinator.is_drained)
         with pytest.raises(TransactionAborted, match=r"ann has drained .*a new release") as raised:
             await shop.place_order.start(Order("bob"))
@@ -72,7 +80,7 @@ async def place(tmp_path: Path) -> AsyncIterator[Place]:
 async def test_a_member_is_drained_from_its_page_and_taken_back(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acting_on_members, "ANSWER_SECONDS", 100)
+    monkeypatch.setattr(acting_on_members, "CONFIRM_TIMEOUT", 100)
     await place.look()
     member = place.coordinator.engine().member
     browser = await place.house.browser(Role.OPERATOR)
@@ -102,7 +110,7 @@ async def test_a_daemon_and_a_stranger_are_not_drained(place: Place) -> None:
     assert answer.status_code == 404
     assert (await place.post(f"/members/{engine.member}/resume", body)).status_code == 409
     engine.is_daemon = True
-    await engine.members.beat(engine._beat())
+    await engine.members.send_heartbeat(engine._build_heartbeat())
     answer = await place.post(f"/members/{engine.member}/drain", body)
     assert answer.status_code == 409 and "stop its process" in answer.json()["next_step"]
     assert (await place.get(f"/members/{engine.member}")).json()["options"] == []

@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import (
     CompensationFailed,
     HeuristicOutcome,
     LockLost,
-    LockNotTaken,
+    LockTimeout,
     OutcomeUnknown,
     SagaCompensated,
     SagaEnded,
@@ -26,8 +26,8 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
-    Ending,
-    EndingKind,
+    BranchOutcome,
+    BranchOutcomeKind,
     LogId,
     MemberId,
     Outcome,
@@ -44,14 +44,14 @@ MADE = [
     HeuristicOutcome(
         transaction_id=ID,
         outcome=Outcome.COMMITTED,
-        endings=((BRANCH, Ending(EndingKind.HEURISTIC_ROLLBACK, "by hand")),),
+        endings=((BRANCH, BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "by hand")),),
     ),
     SagaCompensated("order-42", "sold out"),
     CompensationFailed("order-42", "sold out", ("release: no answer",)),
     StepFailed("KeyError", "7"),
     SagaEnded("order-42", "has ended"),
     LockLost("stock/17", "somebody else has it"),
-    LockNotTaken("stock/17", holder=ID, since_ms=7),
+    LockTimeout("stock/17", holder=ID, since_ms=7),
 ]
 OTHERS = [
     kind("a reason")

@@ -7,23 +7,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.etcd import answers, requests
-from syncpoint.coordinator.etcd.status import MemberStatus
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
-    Deleted,
-    Found,
+    DeleteResult,
     Get,
-    Operation,
-    Pair,
-    Performed,
+    GetResult,
+    KeyValue,
+    KVOperation,
+    KVTransaction,
+    KVTransactionResult,
+    OperationResult,
     Put,
-    Register,
-    Relation,
-    Reply,
-    Target,
-    Written,
+    PutIfAbsent,
+    PutResult,
 )
 from tests.support.etcd_messages import answer_of, message, request_of
 
@@ -39,72 +39,76 @@ deletes = st.builds(Delete, contents, contents)
 compares = st.builds(
     Compare,
     contents,
-    st.sampled_from([Target.VERSION, Target.CREATED, Target.MODIFIED]),
-    st.sampled_from(Relation),
+    st.sampled_from([CompareTarget.VERSION, CompareTarget.CREATED, CompareTarget.MODIFIED]),
+    st.sampled_from(CompareOperator),
     st.integers(-HUGE, HUGE),
     contents,
-) | st.builds(Compare, contents, st.just(Target.VALUE), st.sampled_from(Relation), contents)
+) | st.builds(
+    Compare, contents, st.just(CompareTarget.VALUE), st.sampled_from(CompareOperator), contents
+)
 
 
 leaves = gets | puts | deletes
 
-pairs = st.builds(Pair, contents, contents, numbers, numbers, numbers)
-found = st.builds(Found, st.lists(pairs, max_size=3).map(tuple), numbers, flags)
-replies = found | st.just(Written()) | st.builds(Deleted, numbers)
+pairs = st.builds(KeyValue, contents, contents, numbers, numbers, numbers)
+found = st.builds(GetResult, st.lists(pairs, max_size=3).map(tuple), numbers, flags)
+replies = found | st.just(PutResult()) | st.builds(DeleteResult, numbers)
 
 
 @given(contents, contents, contents, contents)
 def test_the_step_of_thousands_is_written_as_any_other(
     key: bytes, value: bytes, beside: bytes, rest: bytes
 ) -> None:
-    quick = Register(key, value, beside, rest)
-    is_absent = Compare(key, Target.CREATED, Relation.EQUAL, 0)
+    quick = PutIfAbsent(key, value, beside, rest)
+    is_absent = Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
     puts = Put(key, value), Put(beside, rest)
-    step = Conditional((is_absent,), puts if rest else puts[:1])
-    assert requests.step_request(Conditional((), (quick,))) == requests.step_request(
-        Conditional((), (step,))
+    step = KVTransaction((is_absent,), puts if rest else puts[:1])
+    assert requests.encode_txn(KVTransaction((), (quick,))) == requests.encode_txn(
+        KVTransaction((), (step,))
     )
 
 
 @given(compares, leaves, leaves, leaves)
 def test_a_step_is_sent_as_it_was_meant(
-    compare: Compare, one: Operation, other: Operation, third: Operation
+    compare: Compare, one: KVOperation, other: KVOperation, third: KVOperation
 ) -> None:
-    inner = Conditional((compare, compare), (one, other), (third,))
-    for step in Conditional(), inner, Conditional((compare,), (other, inner, inner), (inner,)):
-        assert message("TxnRequest").FromString(requests.step_request(step)) == request_of(step)
+    inner = KVTransaction((compare, compare), (one, other), (third,))
+    for step in KVTransaction(), inner, KVTransaction((compare,), (other, inner, inner), (inner,)):
+        assert message("TxnRequest").FromString(requests.encode_txn(step)) == request_of(step)
 
 
 @given(gets)
 def test_a_get_is_sent_as_it_was_meant(get: Get) -> None:
-    assert message("RangeRequest").FromString(requests.get_request(get)) == request_of(get)
+    assert message("RangeRequest").FromString(requests.encode_get(get)) == request_of(get)
 
 
 @given(numbers, st.text(max_size=5), st.text(max_size=200))
 def test_other_requests_are_sent_as_they_were_meant(number: int, user: str, password: str) -> None:
-    compaction = message("CompactionRequest").FromString(requests.compaction_request(number))
+    compaction = message("CompactionRequest").FromString(requests.encode_compaction(number))
     assert compaction.revision == number
-    sent = requests.authentication_request(user, password)
+    sent = requests.encode_authentication(user, password)
     read = message("AuthenticateRequest").FromString(sent)
     assert (read.name, read.password) == (user, password)
 
 
 @given(flags, replies, replies, numbers)
 def test_the_answer_to_a_step_is_read_as_it_was_meant(
-    succeeded: bool, one: Reply, other: Reply, revision: int
+    succeeded: bool, one: OperationResult, other: OperationResult, revision: int
 ) -> None:
-    inner = Performed(not succeeded, (one, other))
-    done = Performed(succeeded, (inner, one, inner, Performed(succeeded, ())), revision)
+    inner = KVTransactionResult(not succeeded, (one, other))
+    done = KVTransactionResult(
+        succeeded, (inner, one, inner, KVTransactionResult(succeeded, ())), revision
+    )
     most = (1 << 64) - 1
     header = message("ResponseHeader")(cluster_id=most, member_id=3, revision=revision)
     content = answer_of(done, header).SerializeToString()
-    assert answers.step_answer(content) == done
-    assert answers.header(content) == answers.Header(most, 3, revision, 0)
+    assert answers.decode_txn(content) == done
+    assert answers.decode_header(content) == answers.ResponseHeader(most, 3, revision, 0)
 
 
 @given(found)
-def test_the_answer_to_a_get_is_read_as_it_was_meant(reply: Found) -> None:
-    assert answers.get_answer(answer_of(reply).SerializeToString()) == reply
+def test_the_answer_to_a_get_is_read_as_it_was_meant(reply: GetResult) -> None:
+    assert answers.decode_get(answer_of(reply).SerializeToString()) == reply
 
 
 def test_the_status_of_a_member_is_read() -> None:
@@ -113,26 +117,28 @@ def test_the_status_of_a_member_is_read() -> None:
     said["raftAppliedIndex"] = 90
     alarms = ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]
     full = message("StatusResponse")(**said, errors=alarms, dbSizeQuota=1 << 31)
-    expected = MemberStatus("a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), surplus=-10)
-    assert answers.status_answer("a:1", full.SerializeToString()) == expected
+    expected = EtcdMemberStatus(
+        "a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), surplus=-10
+    )
+    assert answers.decode_status("a:1", full.SerializeToString()) == expected
     older = message("StatusResponse")(**said).SerializeToString()
-    assert answers.status_answer("a:1", older).quota is None
+    assert answers.decode_status("a:1", older).quota is None
 
 
 def test_the_members_that_vote_are_counted() -> None:
     members = [message("Member")(ID=1, name="a"), message("Member")(ID=2, isLearner=True)]
     answer = message("MemberListResponse")(members=members).SerializeToString()
-    assert answers.voters_answer(answer) == 1
+    assert answers.decode_voter_count(answer) == 1
 
 
 def test_a_token_is_read() -> None:
     answer = message("AuthenticateResponse")(token="AbC.12").SerializeToString()
-    assert answers.token_answer(answer) == "AbC.12"
+    assert answers.decode_token(answer) == "AbC.12"
 
 
 @given(st.binary(max_size=60))
 def test_what_cannot_be_read_is_a_value_error(content: bytes) -> None:
-    for read in (answers.step_answer, answers.get_answer):
+    for read in (answers.decode_txn, answers.decode_get):
         try:
             read(content)
         except ValueError:
@@ -141,8 +147,10 @@ def test_what_cannot_be_read_is_a_value_error(content: bytes) -> None:
 
 @pytest.mark.parametrize("cut", range(1, 20))
 def test_half_an_answer_is_no_answer(cut: int) -> None:
-    whole = answer_of(Performed(True, (Found((Pair(b"key", b"value", 1, 2, 3),), 1, False),)))
+    whole = answer_of(
+        KVTransactionResult(True, (GetResult((KeyValue(b"key", b"value", 1, 2, 3),), 1, False),))
+    )
     content = whole.SerializeToString()
     if cut < len(content) - 2:
         with pytest.raises(ValueError, match="etcd"):
-            answers.step_answer(content[:-cut])
+            answers.decode_txn(content[:-cut])

@@ -9,23 +9,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.stores.place import host_and_port
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.stores.place import split_endpoint
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=10)
 
 
 def test_a_url_names_members_and_a_prefix() -> None:
-    place = EtcdPlace.parse("etcd://a:2379, b:23790,c,[::1]:1/shop/log/")
+    place = EtcdURL.parse("etcd://a:2379, b:23790,c,[::1]:1/shop/log/")
     assert place.endpoints == ("a:2379", "b:23790", "c:2379", "[::1]:1")
     assert place.prefix == "shop/log"
     assert not place.tls and place.user is None
-    assert host_and_port("[::1]:1") == ("::1", 1)
+    assert split_endpoint("[::1]:1") == ("::1", 1)
 
 
 def test_a_url_names_files_for_tls() -> None:
-    place = EtcdPlace.parse("etcds://a/shop?ca=/etc/ca.pem&cert=app%20one.pem&key=app.key")
-    assert place == EtcdPlace(
+    place = EtcdURL.parse("etcds://a/shop?ca=/etc/ca.pem&cert=app%20one.pem&key=app.key")
+    assert place == EtcdURL(
         ("a:2379",), "shop", True, ca="/etc/ca.pem", certificate="app one.pem", key="app.key"
     )
 
@@ -33,13 +33,13 @@ def test_a_url_names_files_for_tls() -> None:
 @given(texts, texts, texts.filter(lambda text: text.strip("/")))
 def test_user_password_and_prefix_may_be_any_text(user: str, password: str, prefix: str) -> None:
     credentials = f"{quote(user, safe='')}:{quote(password, safe='')}"
-    place = EtcdPlace.parse(f"etcd://{credentials}@a/{quote(prefix, safe='')}")
+    place = EtcdURL.parse(f"etcd://{credentials}@a/{quote(prefix, safe='')}")
     assert (place.user, place.password) == (user, password)
     assert place.prefix == prefix.strip("/")
 
 
 def test_nobody_is_shown_a_password() -> None:
-    place = EtcdPlace.parse("etcds://app:secret@a,b/shop")
+    place = EtcdURL.parse("etcds://app:secret@a,b/shop")
     assert str(place) == "etcds://a:2379,b:2379/shop"
     assert repr(place) == "<EtcdPlace etcds://a:2379,b:2379/shop>"
 
@@ -71,7 +71,7 @@ def test_nobody_is_shown_a_password() -> None:
 )
 def test_a_wrong_url_is_told_which_part_and_the_fix(url: str, said: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
-        EtcdPlace.parse(url)
+        EtcdURL.parse(url)
     assert said in str(caught.value)
     assert "sec" not in str(caught.value)
 
@@ -80,7 +80,7 @@ def test_a_wrong_url_is_told_which_part_and_the_fix(url: str, said: str) -> None
 def test_no_error_has_any_part_of_a_password(password: str, rest: str) -> None:
     said = ""
     try:
-        EtcdPlace.parse(f"etcd://app:<{password}>@a/{rest}")
+        EtcdURL.parse(f"etcd://app:<{password}>@a/{rest}")
     except ConfigurationError as error:
         said = f"{error} {error.__cause__ or ''}"
     assert "<" not in said

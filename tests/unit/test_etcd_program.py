@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import downloads
-from syncpoint.coordinator.embedded.etcd_program import CURRENT, OLD, find_program
+from syncpoint.coordinator.embedded.etcd_program import CURRENT, OLD, find_etcd
 from syncpoint.coordinator.errors import ConfigurationError
 
 GO = """#!/bin/sh
@@ -33,7 +33,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for tool in ("sh", "cat", "touch"):
         (folder / tool).symlink_to(f"/bin/{tool}")
     monkeypatch.setenv("PATH", str(folder))
-    monkeypatch.setattr(downloads, "PAUSES", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     return folder
 
 
@@ -45,10 +45,10 @@ def write(path: Path, text: str) -> Path:
 
 def test_it_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     go = write(programs / "go", GO)
-    built = find_program()
+    built = find_etcd()
     assert "go.etcd.io/etcd/server/v3@v3.7." in built.read_text()
     go.unlink()
-    assert find_program() == built
+    assert find_etcd() == built
     assert capsys.readouterr().err.count("building etcd") == 1
     assert sorted(path.name for path in built.parent.iterdir()) == ["etcd-3.7.3", "etcd.lock"]
 
@@ -56,20 +56,20 @@ def test_it_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_modules_that_cannot_be_had_for_a_moment_are_asked_for_again(programs: Path) -> None:
     fails_once = '  get) [ -e "$0.failed" ] || { touch "$0.failed"; exit 1; }; '
     write(programs / "go", GO.replace("  get) ", fails_once))
-    assert "go.etcd.io/etcd/server/v3@v3.7." in find_program().read_text()
+    assert "go.etcd.io/etcd/server/v3@v3.7." in find_etcd().read_text()
 
 
 def test_without_any_way_all_are_named(programs: Path) -> None:
     with pytest.raises(ConfigurationError) as caught:
-        find_program()
+        find_etcd()
     said = str(caught.value)
     assert "there is no program `go`" in said and "no Debian" in said
     assert "install Go" in said and "SYNCPOINT_ETCD" in said
     write(programs / "go", "#!/bin/sh\necho needs a newer Go >&2; exit 1")
     with pytest.raises(ConfigurationError, match="needs a newer Go"):
-        find_program()
+        find_etcd()
     with pytest.raises(ConfigurationError, match="SYNCPOINT_ETCD_3_4"):
-        find_program(OLD)
+        find_etcd(OLD)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_one_that_is_named_is_used(
 ) -> None:
     mine = write(programs / "mine", "#!/bin/sh")
     monkeypatch.setenv(variable, str(mine))
-    assert find_program(version) == mine
+    assert find_etcd(version) == mine
     monkeypatch.setenv(variable, str(programs))
     with pytest.raises(ConfigurationError, match=f"{variable} is .* which is no program"):
-        find_program(version)
+        find_etcd(version)

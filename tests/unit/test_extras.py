@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from syncpoint.coordinator import extras
-from syncpoint.coordinator.extras import INDEXED, needed, to_install
+from syncpoint.coordinator.extras import INDEX_NAME, install_command, requires_extra
 
 ROOT = Path(__file__).parents[2]
 
@@ -28,7 +28,7 @@ def test_the_command_names_where_this_installation_came_from(
     folder = tmp_path / "my clone"
     folder.mkdir()
     installed_from(monkeypatch, {"url": folder.as_uri(), "dir_info": {}})
-    assert to_install("serve") == f"pip install '{folder}[serve]'"
+    assert install_command("serve") == f"pip install '{folder}[serve]'"
     url = "https://git.example/syncpoint"
     for source, named in (
         ({"vcs_info": {"vcs": "git"}}, f"git+{url}"),
@@ -36,21 +36,21 @@ def test_the_command_names_where_this_installation_came_from(
         ({"archive_info": {}}, url),
     ):
         installed_from(monkeypatch, {"url": url, **source})
-        assert to_install("serve") == f"pip install 'syncpoint[serve] @ {named}'"
+        assert install_command("serve") == f"pip install 'syncpoint[serve] @ {named}'"
 
 
 @pytest.mark.parametrize("source", [None, {"url": "file:///not/there"}])
 def test_where_the_source_is_not_known(source: object, monkeypatch: pytest.MonkeyPatch) -> None:
     installed_from(monkeypatch, source)
-    assert to_install("etcd") == "pip install '.[etcd]' in a clone of Syncpoint's repository"
-    monkeypatch.setattr(extras, "INDEXED", "syncpoint")
-    assert to_install("etcd") == "pip install 'syncpoint[etcd]'"
+    assert install_command("etcd") == "pip install '.[etcd]' in a clone of Syncpoint's repository"
+    monkeypatch.setattr(extras, "INDEX_NAME", "syncpoint")
+    assert install_command("etcd") == "pip install 'syncpoint[etcd]'"
 
 
 def test_a_module_without_its_packages_names_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psycopg", None)
-    hint = re.escape(to_install("postgres"))
-    with pytest.raises(ModuleNotFoundError, match=hint), needed("postgres"):
+    hint = re.escape(install_command("postgres"))
+    with pytest.raises(ModuleNotFoundError, match=hint), requires_extra("postgres"):
         import psycopg  # noqa: F401
 
 
@@ -59,4 +59,4 @@ def test_the_documentation_says_the_same() -> None:
     pages = [ROOT / "README.md", *(path for each in folders for path in each.rglob("*.*"))]
     texts = [page.read_text("utf-8") for page in pages if page.suffix not in (".png", ".pyc")]
     hints = re.findall(r"pip install (?:-\S+ )*'([^'\[]*)\[", "\n".join(texts))
-    assert len(hints) > 5 and {*hints} == {INDEXED or "."}
+    assert len(hints) > 5 and {*hints} == {INDEX_NAME or "."}

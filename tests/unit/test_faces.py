@@ -14,11 +14,11 @@ import pytest
 
 from syncpoint.coordinator.blocking import BlockingCoordinator
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.transaction.scope import BlockingScope, Scope
+from syncpoint.coordinator.transaction.scope import BlockingTransactionScope, TransactionScope
 from syncpoint.participants.memory import BlockingMemory, Memory
 from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
-from syncpoint.participants.postgres.lease import Lease
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
 from syncpoint.participants.postgres.participant import PostgreSQL
 from syncpoint.testing import (
     assert_atomic,
@@ -29,10 +29,10 @@ from syncpoint.testing import (
 
 PAIRS: list[tuple[type, type]] = [
     (Coordinator, BlockingCoordinator),
-    (Scope, BlockingScope),
+    (TransactionScope, BlockingTransactionScope),
     (Memory, BlockingMemory),
     (PostgreSQL, BlockingPostgreSQL),
-    (Lease, BlockingLease),
+    (ManagedAsyncConnection, ManagedSyncConnection),
 ]
 FUNCTIONS: list[tuple[Callable[..., object], Callable[..., object]]] = [
     (assert_atomic, assert_atomic_blocking),
@@ -76,9 +76,12 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
         (PostgreSQL, name): "participant interface, called by recovery on its event loop"
         for name in ("find_lost", "timeline", "read_clock")
     },
-    (Lease, "execute"): "psycopg's own, which is remembered until it is awaited",
-    (Lease, "pipeline"): "psycopg's own, which is remembered until it is entered",
-    (Lease, "wait.interval"): "of psycopg, whose two faces have different defaults",
+    (ManagedAsyncConnection, "execute"): "psycopg's own, which is remembered until it is awaited",
+    (ManagedAsyncConnection, "pipeline"): "psycopg's own, which is remembered until it is entered",
+    (
+        ManagedAsyncConnection,
+        "wait.interval",
+    ): "of psycopg, whose two faces have different defaults",
     **{
         (each, name): "the port, which the engine calls on its event loop"
         for each in (Memory, PostgreSQL)

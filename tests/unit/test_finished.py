@@ -9,7 +9,7 @@ from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
 from syncpoint.coordinator.operating import finished
-from syncpoint.coordinator.operating.finished import newest_first
+from syncpoint.coordinator.operating.finished import iter_finished_records
 
 DAY_MS = 86_400_000
 
@@ -18,10 +18,10 @@ DAY_MS = 86_400_000
 async def test_every_record_comes_once_wherever_they_are_dense(
     page: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finished, "PAGE", page)
+    monkeypatch.setattr(finished, "PAGE_SIZE", page)
     log = MemoryLog()
     await log.open()
-    assert [each async for each in newest_first(log, None)] == []
+    assert [each async for each in iter_finished_records(log, None)] == []
     began_ms = now_ms() + 10_000  # a log that is new refuses what is older
     gaps = [1] * 50 + [7_000, 20, DAY_MS, 3, 2, 2, 90_000] + [40] * 30
     ids: list[TransactionId] = []
@@ -29,5 +29,5 @@ async def test_every_record_comes_once_wherever_they_are_dense(
         began_ms += gap
         ids.append(TransactionId(f"{id_floor(began_ms)[:-12]}{number:012x}"))
         await log.propose(Proposal(ids[-1], ABORT))
-    assert [each.transaction async for each in newest_first(log, None)] == ids[::-1]
-    assert [each.transaction async for each in newest_first(log, ids[60])] == ids[59::-1]
+    assert [each.transaction async for each in iter_finished_records(log, None)] == ids[::-1]
+    assert [each.transaction async for each in iter_finished_records(log, ids[60])] == ids[59::-1]

@@ -7,7 +7,12 @@ import random
 
 import pytest
 
-from syncpoint.coordinator.engine.gate import PATIENCE_LEAST, Admission, Gate, Line
+from syncpoint.coordinator.engine.gate import (
+    MIN_IDLE_SECONDS,
+    ConcurrencyLimiter,
+    ConcurrencySlot,
+    WaitQueue,
+)
 from tests.support.virtual import virtual
 
 FOR_EVER = 1e6
@@ -17,18 +22,20 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def names(gate: Gate) -> list[str]:
+def names(gate: ConcurrencyLimiter) -> list[str]:
     return [name for name, _ in gate.holders()]
 
 
-def taken(gate: Gate, name: str) -> Admission:
-    token = gate.try_enter(name)
+def taken(gate: ConcurrencyLimiter, name: str) -> ConcurrencySlot:
+    token = gate.try_acquire(name)
     assert token is not None
     return token
 
 
-def queued(gate: Gate, name: str, until: float = FOR_EVER) -> asyncio.Task[Admission]:
-    return asyncio.get_running_loop().create_task(gate.enter(name, until))
+def queued(
+    gate: ConcurrencyLimiter, name: str, until: float = FOR_EVER
+) -> asyncio.Task[ConcurrencySlot]:
+    return asyncio.get_running_loop().create_task(gate.acquire(name, until))
 
 
 async def settle() -> None:
@@ -37,7 +44,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def work(token: Admission, statements: int, seconds: float) -> None:
+async def work(token: ConcurrencySlot, statements: int, seconds: float) -> None:
     for _ in range(statements):
         token.busy()
         await asyncio.sleep(seconds)
@@ -46,22 +53,22 @@ async def work(token: Admission, statements: int, seconds: float) -> None:
 
 @virtual
 async def test_who_finds_room_is_not_suspended() -> None:
-    gate = Gate(1, most=4)
+    gate = ConcurrencyLimiter(1, max_slots=4)
     with pytest.raises(StopIteration) as returned:
-        gate.enter("a", FOR_EVER).send(None)
-    assert isinstance(returned.value.value, Admission) and names(gate) == ["a"]
-    assert gate.try_enter("b") is None
+        gate.acquire("a", FOR_EVER).send(None)
+    assert isinstance(returned.value.value, ConcurrencySlot) and names(gate) == ["a"]
+    assert gate.try_acquire("b") is None
 
 
 @virtual
 async def test_leaving_lets_in_exactly_the_first_who_waits() -> None:
-    gate = Gate(2, most=4)
+    gate = ConcurrencyLimiter(2, max_slots=4)
     first, second = taken(gate, "first"), taken(gate, "second")
     first.busy(), second.busy()
     waiting = [queued(gate, name) for name in "abc"]
     await settle()
-    first.leave()
-    assert gate.try_enter("pushes in") is None
+    first.release()
+    assert gate.try_acquire("pushes in") is None
     await settle()
     assert [task.done() for task in waiting] == [True, False, False]
     assert names(gate) == ["second", "a"]
@@ -71,34 +78,34 @@ async def test_leaving_lets_in_exactly_the_first_who_waits() -> None:
 
 @virtual
 async def test_leaving_twice_frees_one_place_only() -> None:
-    gate = Gate(2, most=4)
+    gate = ConcurrencyLimiter(2, max_slots=4)
     first = taken(gate, "first")
     taken(gate, "second")
-    first.leave()
-    first.leave()
+    first.release()
+    first.release()
     taken(gate, "third")
-    assert gate.try_enter("fourth") is None
+    assert gate.try_acquire("fourth") is None
 
 
 @virtual
 async def test_who_gave_up_waiting_is_passed_over() -> None:
-    gate = Gate(1, most=1)
+    gate = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(gate, "holder")
     gone, next_one = queued(gate, "gone"), queued(gate, "next")
     await settle()
     gone.cancel()
-    holder.leave()
+    holder.release()
     assert (await next_one).name == "next" and gone.cancelled()
     assert names(gate) == ["next"]
 
 
 @virtual
 async def test_a_place_given_in_the_moment_of_a_cancellation_is_passed_on() -> None:
-    gate = Gate(1, most=1)
+    gate = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(gate, "holder")
     gone, next_one = queued(gate, "gone"), queued(gate, "next")
     await settle()
-    holder.leave()
+    holder.release()
     gone.cancel()
     assert (await next_one).name == "next" and gone.cancelled()
     assert names(gate) == ["next"]
@@ -106,155 +113,155 @@ async def test_a_place_given_in_the_moment_of_a_cancellation_is_passed_on() -> N
 
 @virtual
 async def test_a_wait_ends_at_its_deadline_and_names_who_is_inside() -> None:
-    gate = Gate(2, most=2)
+    gate = ConcurrencyLimiter(2, max_slots=2)
     holder = taken(gate, "reports")
     await asyncio.sleep(1.0)
     taken(gate, "import")
     began = now()
     with pytest.raises(TimeoutError) as raised:
-        await gate.enter("late", began + 0.5)
+        await gate.acquire("late", began + 0.5)
     assert now() - began == pytest.approx(0.5)
     assert str(raised.value) == (
         "no turn at the databases within 0.5 s: 2 transactions may work there at once, "
         "and now these do: reports for 1.5 s, import for 0.5 s"
     )
-    holder.leave()
+    holder.release()
     assert names(gate) == ["import"]
     taken(gate, "the place is free")
 
 
 @virtual
 async def test_a_message_names_only_the_oldest_of_many() -> None:
-    gate = Gate(8, most=8)
+    gate = ConcurrencyLimiter(8, max_slots=8)
     for number in range(8):
         taken(gate, f"t{number}")
     with pytest.raises(TimeoutError, match=r"now these do: t0 for 0 s, .*t4 for 0 s and 3 others$"):
-        await gate.enter("late", now())
+        await gate.acquire("late", now())
 
 
 @virtual
 async def test_the_place_of_a_body_that_does_not_work_is_lent_when_somebody_waits() -> None:
-    gate = Gate(2, most=10)
+    gate = ConcurrencyLimiter(2, max_slots=10)
     calls, works = taken(gate, "calls somebody"), taken(gate, "works")
     works.busy()
     await asyncio.sleep(1.0)
-    assert gate.try_enter("nothing is lent before somebody waits") is None
+    assert gate.try_acquire("nothing is lent before somebody waits") is None
     began = now()
-    borrower = await gate.enter("borrower", FOR_EVER)
-    assert now() - began < 2 * PATIENCE_LEAST
+    borrower = await gate.acquire("borrower", FOR_EVER)
+    assert now() - began < 2 * MIN_IDLE_SECONDS
     borrower.busy()
     calls.busy()  # at once, though there are three now
     waiting = queued(gate, "waits for two to leave")
     await asyncio.sleep(1.0)
-    borrower.leave()
+    borrower.release()
     await asyncio.sleep(1.0)
     assert not waiting.done()
-    works.leave()
+    works.release()
     await waiting
     assert names(gate) == ["calls somebody", "waits for two to leave"]
 
 
 @virtual
 async def test_no_more_places_are_lent_than_somebody_waits_for() -> None:
-    gate = Gate(3, most=10)
+    gate = ConcurrencyLimiter(3, max_slots=10)
     for name in "abc":
         taken(gate, name)
     await asyncio.sleep(1.0)
-    await gate.enter("d", FOR_EVER)
-    assert gate.try_enter("e") is None
+    await gate.acquire("d", FOR_EVER)
+    assert gate.try_acquire("e") is None
 
 
 @virtual
 async def test_the_place_of_who_has_not_worked_for_longest_is_lent() -> None:
-    gate = Gate(2, most=10)
+    gate = ConcurrencyLimiter(2, max_slots=10)
     worked_later, long_ago = taken(gate, "a"), taken(gate, "b")
     await work(worked_later, 1, 0.5)
     await asyncio.sleep(1.0)
-    borrower = await gate.enter("c", FOR_EVER)
+    borrower = await gate.acquire("c", FOR_EVER)
     worked_later.busy()
-    borrower.leave()
+    borrower.release()
     taken(gate, "d")
     long_ago.busy()
-    assert gate.try_enter("there are three now") is None
+    assert gate.try_acquire("there are three now") is None
 
 
 @virtual
 async def test_after_its_end_a_token_counts_no_more_whatever_its_owner_says() -> None:
-    gate = Gate(1, most=10)
+    gate = ConcurrencyLimiter(1, max_slots=10)
     lent = taken(gate, "a")
-    borrower = await gate.enter("b", FOR_EVER)
-    lent.leave()
+    borrower = await gate.acquire("b", FOR_EVER)
+    lent.release()
     lent.busy()
-    borrower.leave()
+    borrower.release()
     taken(gate, "c")
 
 
 @virtual
 async def test_no_more_are_inside_than_the_smallest_pool_has_connections() -> None:
-    gate = Gate(2, most=3)
-    idle = [taken(gate, "a"), taken(gate, "b"), await gate.enter("c", FOR_EVER)]
+    gate = ConcurrencyLimiter(2, max_slots=3)
+    idle = [taken(gate, "a"), taken(gate, "b"), await gate.acquire("c", FOR_EVER)]
     waiting = queued(gate, "d")
     await asyncio.sleep(10.0)
     assert names(gate) == ["a", "b", "c"] and not waiting.done()
-    idle[0].leave()
+    idle[0].release()
     await waiting
 
 
 @virtual
 async def test_a_smaller_pool_lowers_the_limit_and_a_larger_one_lets_in_who_waits() -> None:
-    gate = Gate(8, most=1)
+    gate = ConcurrencyLimiter(8, max_slots=1)
     taken(gate, "a").busy()
     waiting = queued(gate, "b")
     await asyncio.sleep(1.0)
     assert gate.limit == 1 and not waiting.done()
-    gate.most = 2
+    gate.max_slots = 2
     await waiting
 
 
 @virtual
 async def test_who_waits_is_let_in_before_who_comes_when_the_limit_was_raised() -> None:
-    gate = Gate(8, most=1)
+    gate = ConcurrencyLimiter(8, max_slots=1)
     taken(gate, "a").busy()
     waiting = queued(gate, "b")
     await settle()
-    gate.most = 2
-    assert gate.try_enter("pushes in") is None
+    gate.max_slots = 2
+    assert gate.try_acquire("pushes in") is None
     await waiting
 
 
 @virtual
 async def test_a_lent_place_counts_when_the_smallest_pool_becomes_smaller() -> None:
-    gate = Gate(2, most=3)
+    gate = ConcurrencyLimiter(2, max_slots=3)
     idle, works = taken(gate, "a"), taken(gate, "b")
     works.busy()
-    (await gate.enter("c", FOR_EVER)).busy()
+    (await gate.acquire("c", FOR_EVER)).busy()
     waiting = queued(gate, "d")
-    gate.most = 2
-    works.leave()
+    gate.max_slots = 2
+    works.release()
     await asyncio.sleep(1.0)
     assert names(gate) == ["a", "c"] and not waiting.done()
-    idle.leave()
+    idle.release()
     await waiting
 
 
 @virtual
 async def test_a_body_that_goes_from_statement_to_statement_keeps_its_place() -> None:
-    gate = Gate(1, most=10)
+    gate = ConcurrencyLimiter(1, max_slots=10)
     token = taken(gate, "works")
     waiting = queued(gate, "waits")
     for _ in range(100):
         token.busy()
-        await asyncio.sleep(PATIENCE_LEAST * 3)
+        await asyncio.sleep(MIN_IDLE_SECONDS * 3)
         token.idle()
-        await asyncio.sleep(PATIENCE_LEAST * 0.9)
+        await asyncio.sleep(MIN_IDLE_SECONDS * 0.9)
     assert not waiting.done()
-    token.leave()
+    token.release()
     await waiting
 
 
 @virtual
 async def test_while_one_of_two_statements_runs_the_body_works() -> None:
-    gate = Gate(1, most=10)
+    gate = ConcurrencyLimiter(1, max_slots=10)
     token = taken(gate, "works")
     token.busy()
     token.busy()
@@ -268,27 +275,27 @@ async def test_while_one_of_two_statements_runs_the_body_works() -> None:
 
 @virtual
 async def test_nobody_stands_in_a_line_after_a_wait_that_failed() -> None:
-    line: Line[str] = Line(undo=lambda item: None)
+    line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
     with pytest.raises(TimeoutError, match="not today"):
         await line.wait("late", now() + 1.0, lambda: "not today")
     cancelled = asyncio.create_task(line.wait("cancelled", FOR_EVER, str))
     await settle()
-    assert line.turns
+    assert line.waiters
     cancelled.cancel()
     await settle()
-    assert not line.turns and line.serve() is None
+    assert not line.waiters and line.wake_next() is None
 
 
 @virtual
 async def test_a_line_that_is_closed_refuses_all_who_wait() -> None:
-    line: Line[str] = Line(undo=lambda item: None)
+    line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
     waiting = [asyncio.create_task(line.wait(each, FOR_EVER, str)) for each in "ab"]
     await settle()
-    line.refuse_all("closed")
+    line.reject_all("closed")
     for each in waiting:
         with pytest.raises(TimeoutError, match="closed"):
             await each
-    assert not line.turns and line.serve() is None
+    assert not line.waiters and line.wake_next() is None
 
 
 class Walk:
@@ -301,7 +308,7 @@ class Walk:
         self.draw = random.Random(seed)
         self.limit = self.draw.randint(1, 5)
         self.most = self.draw.randint(self.limit, 8)
-        self.gate = Gate(self.limit, most=self.most)
+        self.gate = ConcurrencyLimiter(self.limit, max_slots=self.most)
         self.pools = [asyncio.Semaphore(self.most) for _ in range(2)]
         self.seen: dict[str, float | None] = {}
         """Who is inside: None while a statement runs, else since when none does."""
@@ -314,7 +321,7 @@ class Walk:
         name = f"{self.arrived:04}"
         self.arrived += 1
         try:
-            token = await self.gate.enter(name, now() + draw.choice([0.02, 5.0, 50.0]))
+            token = await self.gate.acquire(name, now() + draw.choice([0.02, 5.0, 50.0]))
         except TimeoutError:
             self.ended.append("late")
             return
@@ -325,9 +332,9 @@ class Walk:
             self.ended.append("done")
         finally:
             del self.seen[name]
-            token.leave()
+            token.release()
 
-    async def cross(self, name: str, token: Admission) -> None:
+    async def cross(self, name: str, token: ConcurrencySlot) -> None:
         """Take a connection of each pool, in any order; there is always one."""
         draw = self.draw
         held = draw.sample(self.pools, 2)
@@ -358,7 +365,7 @@ class Walk:
         patient = [
             name
             for name, since in self.seen.items()
-            if since is None or now() - since < PATIENCE_LEAST
+            if since is None or now() - since < MIN_IDLE_SECONDS
         ]
         assert len(patient) <= self.limit, "more than the limit work"
 
@@ -378,4 +385,4 @@ async def test_a_random_walk_keeps_order_and_limit_and_loses_no_place(seed: int)
     assert names(walk.gate) == []
     for number in range(walk.limit):
         taken(walk.gate, str(number))
-    assert walk.gate.try_enter("one too many") is None
+    assert walk.gate.try_acquire("one too many") is None

@@ -6,7 +6,12 @@ import asyncio
 
 import pytest
 
-from syncpoint.coordinator.engine.gate import PATIENCE_LEAST, PATIENCE_MOST, WINDOW_STATEMENTS, Gate
+from syncpoint.coordinator.engine.gate import (
+    MAX_IDLE_SECONDS,
+    MIN_IDLE_SECONDS,
+    WINDOW_STATEMENTS,
+    ConcurrencyLimiter,
+)
 from tests.support.virtual import virtual
 from tests.unit.test_gate import FOR_EVER, taken, work
 
@@ -15,13 +20,13 @@ MS = 0.001
 
 @virtual
 async def test_patience_follows_the_time_of_statements() -> None:
-    gate = Gate(1, most=1)
-    assert gate.patience == PATIENCE_LEAST
+    gate = ConcurrencyLimiter(1, max_slots=1)
+    assert gate.idle_timeout == MIN_IDLE_SECONDS
     token = taken(gate, "a")
     await work(token, 500, 20 * MS)
-    assert gate.patience == pytest.approx(80 * MS, rel=0.01)
+    assert gate.idle_timeout == pytest.approx(80 * MS, rel=0.01)
     await work(token, 100, 60.0)
-    assert gate.patience == PATIENCE_MOST
+    assert gate.idle_timeout == MAX_IDLE_SECONDS
 
 
 class Work:
@@ -43,7 +48,7 @@ async def test_more_are_let_in_where_the_database_is_far(
     latency: float, most: int, limit: int
 ) -> None:
     clock = Work()
-    gate = Gate(8, most=most, work_clock=clock)
+    gate = ConcurrencyLimiter(8, max_slots=most, cpu_clock=clock)
     token = taken(gate, "a")
     await work(token, WINDOW_STATEMENTS - 1, latency)
     assert gate.limit == min(8, most)
@@ -55,7 +60,7 @@ async def test_more_are_let_in_where_the_database_is_far(
 @virtual
 async def test_each_window_counts_by_itself() -> None:
     clock = Work()
-    gate = Gate(8, most=1000, work_clock=clock)
+    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(gate, "a")
     for latency, work_seconds, limit in (
         (20 * MS, 0.1 * MS, 400),
@@ -70,7 +75,7 @@ async def test_each_window_counts_by_itself() -> None:
 @virtual
 async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
     clock = Work()
-    gate = Gate(8, most=1000, work_clock=clock)
+    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(gate, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
     for _ in range(WINDOW_STATEMENTS):
@@ -86,7 +91,7 @@ async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
 @virtual
 async def test_one_quick_statement_is_enough_to_lower_the_limit_again() -> None:
     clock = Work()
-    gate = Gate(8, most=1000, work_clock=clock)
+    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(gate, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
     await work(token, WINDOW_STATEMENTS, 20 * MS)
@@ -99,18 +104,18 @@ async def test_one_quick_statement_is_enough_to_lower_the_limit_again() -> None:
 async def test_a_queue_for_the_processor_does_not_ask_for_more_of_itself() -> None:
     """Everybody takes turns, so that every statement takes as long as there are others."""
     clock = Work()
-    gate = Gate(8, most=1000, work_clock=clock)
+    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     processor = asyncio.Lock()
 
     async def body(name: str) -> None:
-        token = await gate.enter(name, FOR_EVER)
+        token = await gate.acquire(name, FOR_EVER)
         for _ in range(1000):
             token.busy()
             async with processor:
                 await asyncio.sleep(0.7 * MS)
                 clock.seconds += 0.7 * MS
             token.idle()
-        token.leave()
+        token.release()
 
     async with asyncio.TaskGroup() as group:
         for number in range(24):

@@ -13,15 +13,15 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.location import KafkaMode
 from syncpoint.participants.kafka.operating.cluster_facts import (
-    Broker,
-    ClusterFacts,
-    OpenTransaction,
-    Topic,
+    BrokerInfo,
+    KafkaClusterInfo,
+    OpenKafkaTransaction,
+    TopicInfo,
 )
-from syncpoint.participants.kafka.operating.findings import Judge
-from syncpoint.participants.kafka.operating.lost_markers import LostMarker
+from syncpoint.participants.kafka.operating.findings import KafkaCheckRules
+from syncpoint.participants.kafka.operating.lost_markers import HangingTransaction
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
@@ -47,14 +47,14 @@ TOPIC = {
 }
 
 
-def broker(number: int, version: int | None = 2, **settings: str) -> Broker:
+def broker(number: int, version: int | None = 2, **settings: str) -> BrokerInfo:
     """`version` is the greatest of ListTransactions; settings have `_` for a dot."""
     versions = {} if version is None else {LIST_TRANSACTIONS_KEY: (0, version)}
-    return Broker(number, f"kafka{number}:9092", versions, BROKER | dotted(settings))
+    return BrokerInfo(number, f"kafka{number}:9092", versions, BROKER | dotted(settings))
 
 
-def topic(name: str, replicas: int = 3, **settings: str) -> Topic:
-    return Topic(name, name.startswith("__"), replicas, TOPIC | dotted(settings))
+def topic(name: str, replicas: int = 3, **settings: str) -> TopicInfo:
+    return TopicInfo(name, name.startswith("__"), replicas, TOPIC | dotted(settings))
 
 
 def dotted(settings: dict[str, str]) -> dict[str, str]:
@@ -66,7 +66,7 @@ def gid(log: LogId) -> str:
     return str(Xid(log, MemberId("0" * 16), transaction, BranchId("0" * 16)))
 
 
-GOOD = ClusterFacts(
+GOOD = KafkaClusterInfo(
     [broker(1), broker(2), broker(3)],
     [topic("__transaction_state"), topic("orders"), topic("payments")],
     [],
@@ -75,30 +75,33 @@ GOOD = ClusterFacts(
 
 
 def judged(
-    seen: ClusterFacts, mode: Mode = Mode.PREPARED, log: LogId | None = LOG, **settings: float
+    seen: KafkaClusterInfo,
+    mode: KafkaMode = KafkaMode.PREPARED,
+    log: LogId | None = LOG,
+    **settings: float,
 ) -> dict[str, Finding]:
     """The findings by their subjects; whatever is not well says what to do."""
-    found = list(Judge(seen, SERVERS, mode, log, Settings(**settings)).findings())
+    found = list(KafkaCheckRules(seen, SERVERS, mode, log, Settings(**settings)).findings())
     assert len({each.subject for each in found}) == len(found)
     for each in found:
         assert each.fix or each.level is OK
     return {each.subject: each for each in found}
 
 
-def with_brokers(*brokers: Broker) -> ClusterFacts:
+def with_brokers(*brokers: BrokerInfo) -> KafkaClusterInfo:
     return msgspec.structs.replace(GOOD, brokers=brokers)
 
 
-def with_topics(*topics: Topic) -> ClusterFacts:
+def with_topics(*topics: TopicInfo) -> KafkaClusterInfo:
     return msgspec.structs.replace(GOOD, topics=topics)
 
 
-def with_open(*transactions: OpenTransaction) -> ClusterFacts:
+def with_open(*transactions: OpenKafkaTransaction) -> KafkaClusterInfo:
     return msgspec.structs.replace(GOOD, transactions=transactions)
 
 
-@pytest.mark.parametrize("mode", Mode)
-def test_a_cluster_that_is_as_it_should_be(mode: Mode) -> None:
+@pytest.mark.parametrize("mode", KafkaMode)
+def test_a_cluster_that_is_as_it_should_be(mode: KafkaMode) -> None:
     found = judged(GOOD, mode)
     assert {each.level for each in found.values()} == {OK}
     assert found["connection"].message == f"3 brokers at {SERVERS}, 2 topics; mode {mode}"
@@ -110,15 +113,15 @@ def test_one_old_broker_decides() -> None:
     assert "last_resource" in found.fix and "outbox" in found.fix
     older = with_brokers(broker(1, version=1), broker(2, version=0))
     assert judged(older)["version"].message.startswith("brokers 1, 2 are older than Kafka 4.1")
-    assert judged(older, Mode.LAST_RESOURCE)["version"].level is OK
+    assert judged(older, KafkaMode.LAST_RESOURCE)["version"].level is OK
     oldest = with_brokers(broker(1), broker(2, version=None))
-    for mode in Mode:
+    for mode in KafkaMode:
         found = judged(oldest, mode)["version"]
         assert found.level is MUST and "broker 2 is older than Kafka 3.0" in found.message
 
 
 def test_a_broker_that_cannot_be_reached_where_it_says_that_it_is() -> None:
-    away = Broker(2, "inside:9092", silent="the name 'inside' is unknown")
+    away = BrokerInfo(2, "inside:9092", error="the name 'inside' is unknown")
     found = judged(with_brokers(broker(1), away, broker(3)))["brokers"]
     assert found.level is MUST and "2 at inside:9092: the name 'inside'" in found.message
     assert "advertised.listeners" in found.fix
@@ -133,13 +136,13 @@ def test_the_broker_with_the_shortest_timeout_decides() -> None:
     # One less than for ever is aborted like any other.
     nearly = with_brokers(broker(1, transaction_max_timeout_ms="2147483646"))
     assert judged(nearly)["transaction.max.timeout.ms"].level is MUST
-    assert judged(stock, Mode.LAST_RESOURCE)["transaction.max.timeout.ms"].level is OK
-    found = judged(stock, Mode.LAST_RESOURCE, timeout_max=901, retention=2000)[
+    assert judged(stock, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"].level is OK
+    found = judged(stock, KafkaMode.LAST_RESOURCE, timeout_max=901, retention=2000)[
         "transaction.max.timeout.ms"
     ]
     assert found.level is NOTE and "timeout_max (901 s)" in found.message
     tiny = with_brokers(broker(1, transaction_max_timeout_ms="9999"))
-    found = judged(tiny, Mode.LAST_RESOURCE)["transaction.max.timeout.ms"]
+    found = judged(tiny, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"]
     assert found.level is MUST and found.fix.startswith("transaction.max.timeout.ms=900000")
 
 
@@ -249,8 +252,8 @@ def test_many_topics_are_not_all_named() -> None:
 
 
 def test_what_is_open_and_whose_it_is() -> None:
-    ours, other = OpenTransaction(gid(LOG), 2.0), OpenTransaction(gid(OTHER_LOG), 1.0)
-    found = judged(with_open(ours, other, OpenTransaction("stream-1", None)))
+    ours, other = OpenKafkaTransaction(gid(LOG), 2.0), OpenKafkaTransaction(gid(OTHER_LOG), 1.0)
+    found = judged(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
     assert found["open transactions"].message == (
         "3 transactions open: 1 ours, 1 of other decision logs, 1 of others; the oldest for 0:00:02"
     )
@@ -261,14 +264,16 @@ def test_what_is_open_and_whose_it_is() -> None:
 
 
 def test_old_ones_hold_readers_up() -> None:
-    ours, other = OpenTransaction(gid(LOG), 301.0), OpenTransaction(gid(OTHER_LOG), 299.0)
+    ours, other = OpenKafkaTransaction(gid(LOG), 301.0), OpenKafkaTransaction(gid(OTHER_LOG), 299.0)
     found = judged(with_open(ours, other))
     assert (
         found["old transactions"].level is NOTE and "0:05:01" in found["old transactions"].message
     )
     assert "`syncpoint recover`" in found["old transactions"].fix
     assert "foreign transactions" not in found
-    found = judged(with_open(OpenTransaction("a", 400.0), OpenTransaction("stream-1", 900.0)))
+    found = judged(
+        with_open(OpenKafkaTransaction("a", 400.0), OpenKafkaTransaction("stream-1", 900.0))
+    )
     assert "old transactions" not in found
     told = found["foreign transactions"]
     assert told.level is NOTE and "'stream-1', for 0:15:00" in told.message
@@ -276,8 +281,10 @@ def test_old_ones_hold_readers_up() -> None:
 
 
 def test_markers_that_were_lost_are_named_with_the_way_out() -> None:
-    lost = [LostMarker("orders", number, 120, gid(LOG), "CompleteCommit") for number in range(7)]
-    found = judged(msgspec.structs.replace(GOOD, lost=lost))["lost markers"]
+    lost = [
+        HangingTransaction("orders", number, 120, gid(LOG), "CompleteCommit") for number in range(7)
+    ]
+    found = judged(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
     assert found.level is MUST
     assert f"orders 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others" in found.message
     assert "--topic orders --partition 0 --start-offset 120;" in found.fix
@@ -285,9 +292,9 @@ def test_markers_that_were_lost_are_named_with_the_way_out() -> None:
 
 
 def test_what_may_not_be_read_is_said_and_not_guessed() -> None:
-    hidden = Broker(1, "kafka1:9092", {LIST_TRANSACTIONS_KEY: (0, 2)})
-    topics = [Topic("__transaction_state", True, 3, None), Topic("orders", False, 1, None)]
-    found = judged(ClusterFacts([hidden], topics, [], ["DESCRIBE on this", "DESCRIBE on that"]))
+    hidden = BrokerInfo(1, "kafka1:9092", {LIST_TRANSACTIONS_KEY: (0, 2)})
+    topics = [TopicInfo("__transaction_state", True, 3, None), TopicInfo("orders", False, 1, None)]
+    found = judged(KafkaClusterInfo([hidden], topics, [], ["DESCRIBE on this", "DESCRIBE on that"]))
     assert "lacks DESCRIBE on this and DESCRIBE on that:" in found["rights"].message
     assert found["rights"].level is MUST and "--role-sql" in found["rights"].fix
     assert found["settings"].level is NOTE

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.participants.kafka.forms import BOOLEAN, INT16, INT64, TEXT, message
+from syncpoint.participants.kafka.forms import BOOLEAN, INT16, INT64, TEXT, define_message
 
 FIELDS = {"name": TEXT, "rows": [{"at": INT64, "is_new": BOOLEAN}], "codes": [INT16]}
-ECHO = message(1, 2, FIELDS, FIELDS)
+ECHO = define_message(1, 2, FIELDS, FIELDS)
 NUMBER = b"\0\0\x12\x67"
 TAGS = b"\x02" + b"\x00\x03abc" + b"\x81\x01\x00"
 """Two that we do not know: number 0 with three bytes, number 129 with none."""

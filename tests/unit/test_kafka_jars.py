@@ -68,9 +68,9 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's cache, empty, and a list of two jars to be had."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.delenv(jars.FOLDER_VARIABLE, raising=False)
-    monkeypatch.setattr(jars, "wanted", lambda: JARS)
-    monkeypatch.setattr(downloads, "PAUSES", (0.0, 0.0, 0.0))
+    monkeypatch.delenv(jars.DIRECTORY_VARIABLE, raising=False)
+    monkeypatch.setattr(jars, "required_jars", lambda: JARS)
+    monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     return tmp_path / "cache" / "syncpoint"
 
 
@@ -80,10 +80,10 @@ def left_in(cache: Path) -> list[str]:
 
 class TestJars:
     def test_the_list_names_each_file_once_and_in_order(self) -> None:
-        names = [jar.file_name for jar in jars.wanted()]
+        names = [jar.file_name for jar in jars.required_jars()]
         assert len(set(names)) == len(names) == 45
         assert {"kafka_2.13-4.4.0.jar", "log4j-slf4j-impl-2.25.5.jar"} < set(names)
-        assert list(map(str, jars.wanted())) == sorted(map(str, jars.wanted()))
+        assert list(map(str, jars.required_jars())) == sorted(map(str, jars.required_jars()))
 
     def test_they_are_downloaded_once(
         self, repository: Path, cache: Path, capsys: pytest.CaptureFixture[str]
@@ -118,7 +118,7 @@ class TestJars:
         (repository / "org/example/second/1.0/second-1.0.jar").unlink()
         with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 cannot be") as told:
             jars.class_path()
-        assert jars.FOLDER_VARIABLE in str(told.value)
+        assert jars.DIRECTORY_VARIABLE in str(told.value)
         assert jars.MIRROR_VARIABLE in str(told.value)
         assert "\n" not in str(told.value)
         assert left_in(cache) == []
@@ -131,7 +131,7 @@ class TestJars:
     def test_a_folder_may_be_named_instead(
         self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setenv(jars.FOLDER_VARIABLE, str(tmp_path))
+        monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
         with pytest.raises(ConfigurationError, match=r"where no jar kafka_2"):
             jars.class_path()
         for name in ("kafka_2.13-4.4.0.jar", "a.jar"):
@@ -154,7 +154,7 @@ class TestClassArchive:
     @pytest.fixture(autouse=True)
     def kafka(self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "kafka_2.13-4.4.0.jar").touch()
-        monkeypatch.setenv(jars.FOLDER_VARIABLE, str(tmp_path))
+        monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
 
     def test_it_is_recorded_once(self, cache: Path) -> None:
         recorded: list[str] = []
@@ -198,7 +198,7 @@ class TestJava:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
         monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
         monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
-        monkeypatch.setattr(downloads, "PAUSES", (0.0, 0.0, 0.0))
+        monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
 
     def install(self, folder: Path, version: str) -> Path:
         program = folder / "java"

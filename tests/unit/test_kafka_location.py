@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka.location import Location, Mode
+from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from syncpoint.participants.kafka.location import Location, Mode
     ],
 )
 def test_addresses(given: Any, servers: object) -> None:
-    assert Location.of("events", given).servers == servers
+    assert KafkaConnectionConfig.from_options("events", given).servers == servers
 
 
 @pytest.mark.parametrize(
@@ -50,14 +50,14 @@ def test_addresses(given: Any, servers: object) -> None:
 )
 def test_addresses_that_are_none(given: Any, part: str) -> None:
     with pytest.raises(ConfigurationError, match="participant 'events'") as caught:
-        Location.of("events", given)
+        KafkaConnectionConfig.from_options("events", given)
     assert part in str(caught.value) and "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("given", [0, -1, 601, "5", None])
 def test_a_request_timeout_that_is_none(given: Any) -> None:
     with pytest.raises(ConfigurationError, match="request_timeout is seconds"):
-        Location.of("events", "broker", request_timeout=given)
+        KafkaConnectionConfig.from_options("events", "broker", request_timeout=given)
 
 
 @pytest.mark.parametrize(
@@ -86,12 +86,12 @@ def test_a_request_timeout_that_is_none(given: Any) -> None:
 )
 def test_security_that_cannot_work(options: dict[str, Any], part: str) -> None:
     with pytest.raises(ConfigurationError, match="participant 'events'") as caught:
-        Location.of("events", "broker", **options)
+        KafkaConnectionConfig.from_options("events", "broker", **options)
     assert part in str(caught.value)
 
 
 def test_what_connections_and_clients_of_aiokafka_are_given() -> None:
-    location = Location.of(
+    location = KafkaConnectionConfig.from_options(
         "events",
         "a:1,[::1]:2",
         security_protocol="SASL_PLAINTEXT",
@@ -111,21 +111,27 @@ def test_what_connections_and_clients_of_aiokafka_are_given() -> None:
 
 
 def test_tls_has_a_context_that_verifies() -> None:
-    context = Location.of("events", "a", security_protocol="SSL").security["ssl_context"]
+    context = KafkaConnectionConfig.from_options("events", "a", security_protocol="SSL").security[
+        "ssl_context"
+    ]
     assert context.verify_mode is ssl.CERT_REQUIRED and context.check_hostname
     own = ssl.create_default_context()
     options = {"security_protocol": "SSL", "ssl_context": own}
-    assert Location.of("events", "a", **options).security["ssl_context"] is own
+    assert (
+        KafkaConnectionConfig.from_options("events", "a", **options).security["ssl_context"] is own
+    )
 
 
 def test_a_file_that_is_no_certificate(tmp_path: Path) -> None:
     wrong = tmp_path / "ca.pem"
     wrong.write_text("hello")
     with pytest.raises(ConfigurationError, match="ssl_cafile cannot be used"):
-        Location.of("events", "a", security_protocol="SSL", ssl_cafile=str(wrong))
+        KafkaConnectionConfig.from_options(
+            "events", "a", security_protocol="SSL", ssl_cafile=str(wrong)
+        )
 
 
 def test_modes() -> None:
-    assert Mode.read("events", "last_resource") is Mode.LAST_RESOURCE
+    assert KafkaMode.parse("events", "last_resource") is KafkaMode.LAST_RESOURCE
     with pytest.raises(ConfigurationError, match="there are prepared, last_resource, outbox"):
-        Mode.read("events", "exactly_once")
+        KafkaMode.parse("events", "exactly_once")

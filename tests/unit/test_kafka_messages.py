@@ -8,18 +8,18 @@ import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.participants.kafka import cluster, messages, wire
-from syncpoint.participants.kafka.finishing import BranchToken, Written
-from syncpoint.participants.kafka.messages import Unsupported, codes_of
+from syncpoint.participants.kafka.finishing import KafkaBranchToken, WrittenRange
+from syncpoint.participants.kafka.messages import UnsupportedApiVersion, error_codes
 
 
 def test_a_version_is_never_negotiated() -> None:
     """A broker that prefers EndTxn v5 is sent v0, and one that has lost v0 nothing."""
     request = messages.end_transaction("sp:x", 17, 3, commit=True)
-    assert request.form.version == 0
-    request.check({26: (0, 5)})
+    assert request.codec.version == 0
+    request.check_supported({26: (0, 5)})
     for versions in ({26: (1, 5)}, {25: (0, 5)}, {}):
-        with pytest.raises(Unsupported, match="EndTxn v0"):
-            request.check(versions)
+        with pytest.raises(UnsupportedApiVersion, match="EndTxn v0"):
+            request.check_supported(versions)
 
 
 def test_what_ends_a_transaction_on_the_wire() -> None:
@@ -28,27 +28,36 @@ def test_what_ends_a_transaction_on_the_wire() -> None:
 
 
 def test_codes_are_found_however_they_are_nested() -> None:
-    added = wire.Added([("a", [(0, 0), (1, 3)]), ("b", [(0, 16)])])
+    added = wire.AddPartitionsResponse([("a", [(0, 0), (1, 3)]), ("b", [(0, 16)])])
     described = SimpleNamespace(transaction_states=[(15, "sp:x", "", 0, 0, 0, 0, [])])
     listed = SimpleNamespace(error_code=14, transaction_states=[("sp:x", 17, "Ongoing")])
     taken = SimpleNamespace(errors=[("a", [(0, 22)])])
-    answers = wire.Ended(51), wire.Begun(16, -1, -1), added, described, listed, taken
-    assert [codes_of(each) for each in answers] == [[51], [16], [0, 3, 16], [15], [14], [22]]
+    answers = (
+        wire.EndTxnResponse(51),
+        wire.InitProducerIdResponse(16, -1, -1),
+        added,
+        described,
+        listed,
+        taken,
+    )
+    assert [error_codes(each) for each in answers] == [[51], [16], [0, 3, 16], [15], [14], [22]]
 
 
 def test_the_hash_that_brokers_place_ids_by() -> None:
     """As Kafka's `Utils.abs("...".hashCode())` computes it: half of all texts have a minus."""
-    assert cluster._hash("hello") == 99162322
-    assert cluster._hash("events") == 1291329255
-    assert cluster._hash("polygenelubricants") == 0
-    assert cluster._hash("") == 0
+    assert cluster._java_string_hash("hello") == 99162322
+    assert cluster._java_string_hash("events") == 1291329255
+    assert cluster._java_string_hash("polygenelubricants") == 0
+    assert cluster._java_string_hash("") == 0
 
 
 def test_tokens() -> None:
-    token = BranchToken(17, 3, (Written("transfers", 0, 100, 2), Written("transfers", 1, -1, 1)))
-    assert BranchToken.decode(token.encode()) == token
+    token = KafkaBranchToken(
+        17, 3, (WrittenRange("transfers", 0, 100, 2), WrittenRange("transfers", 1, -1, 1))
+    )
+    assert KafkaBranchToken.decode(token.encode()) == token
     assert len(token.encode()) < 50
-    assert BranchToken.decode(b"") is None
+    assert KafkaBranchToken.decode(b"") is None
     for wrong in (b"\x01", b"{}", b"\x92\x01"):
         with pytest.raises(ProtocolError, match="is not a token of a Kafka branch"):
-            BranchToken.decode(wrong)
+            KafkaBranchToken.decode(wrong)

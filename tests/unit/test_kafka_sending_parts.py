@@ -8,45 +8,50 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.kafka import private
-from syncpoint.participants.kafka.lanes import UNKNOWN_OFFSET, Lane
-from syncpoint.participants.kafka.messages import Code
-from syncpoint.participants.kafka.records import Batch, Options, checked_record, partition_of
-from syncpoint.participants.kafka.refusals import GOES_AGAIN, refusal, worst
+from syncpoint.participants.kafka.lanes import UNKNOWN_OFFSET, PartitionQueue
+from syncpoint.participants.kafka.messages import KafkaErrorCode
+from syncpoint.participants.kafka.records import (
+    Batch,
+    ProducerOptions,
+    partition_for_key,
+    validate_record,
+)
+from syncpoint.participants.kafka.refusals import RETRIABLE_ERRORS, abort_error, most_severe_code
 
-OPTIONS = Options(max_batch_size=200)
+OPTIONS = ProducerOptions(max_batch_size=200)
 NO_LOG_START = -1
 
 
 def record(value: bytes = b"x" * 50) -> Any:
-    return checked_record(value, None, 1, None, 1000)
+    return validate_record(value, None, 1, None, 1000)
 
 
-def lane_with(records: int) -> tuple[Lane, list[Any]]:
-    lane = Lane("t", 0)
+def lane_with(records: int) -> tuple[PartitionQueue, list[Any]]:
+    lane = PartitionQueue("t", 0)
     return lane, [lane.append(record(), OPTIONS) for _ in range(records)]
 
 
 async def test_a_full_batch_is_followed_by_another() -> None:
     lane, _ = lane_with(5)
-    assert [parcel.batch.record_count() for parcel in lane.parcels] == [2, 2, 1]
-    first = lane.next_bytes(7, 0)
-    assert lane.next_bytes(7, 0) is first, "it goes again as it went"
+    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 2, 1]
+    first = lane.encode_next(7, 0)
+    assert lane.encode_next(7, 0) is first, "it goes again as it went"
     lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.parcels] == [2, 2, 2]
+    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 2, 2]
 
 
 async def test_a_batch_that_is_on_its_way_takes_nothing_more() -> None:
     lane, _ = lane_with(1)
-    lane.next_bytes(7, 0)
+    lane.encode_next(7, 0)
     lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.parcels] == [1, 1]
+    assert [parcel.batch.record_count() for parcel in lane.batches] == [1, 1]
 
 
 async def test_every_record_gets_its_offset_and_the_lane_its_result() -> None:
     lane, sent = lane_with(3)
     assert lane.result is None
-    assert lane.delivered(10, -1, NO_LOG_START) == ""
-    assert lane.delivered(15, 99, NO_LOG_START) == ""
+    assert lane.acknowledge(10, -1, NO_LOG_START) == ""
+    assert lane.acknowledge(15, 99, NO_LOG_START) == ""
     found = [(each.result().offset, each.result().timestamp) for each in sent]
     assert found == [(10, 1), (11, 1), (15, 99)]
     assert lane.result is not None
@@ -56,7 +61,7 @@ async def test_every_record_gets_its_offset_and_the_lane_its_result() -> None:
 async def test_an_offset_that_nobody_knows_is_told_as_such() -> None:
     """The broker has the batch already, and says no more than that (46)."""
     lane, sent = lane_with(2)
-    assert lane.delivered(UNKNOWN_OFFSET, -1, NO_LOG_START) == ""
+    assert lane.acknowledge(UNKNOWN_OFFSET, -1, NO_LOG_START) == ""
     assert [each.result().offset for each in sent] == [UNKNOWN_OFFSET] * 2
     assert lane.result is not None
     assert (lane.result.offset, lane.result.count) == (UNKNOWN_OFFSET, 2)
@@ -64,15 +69,15 @@ async def test_an_offset_that_nobody_knows_is_told_as_such() -> None:
 
 async def test_offsets_that_go_back_tell_that_records_are_lost() -> None:
     lane, _ = lane_with(3)
-    assert lane.delivered(10, -1, NO_LOG_START) == ""
-    assert "made anew" in lane.delivered(11, -1, NO_LOG_START)
+    assert lane.acknowledge(10, -1, NO_LOG_START) == ""
+    assert "made anew" in lane.acknowledge(11, -1, NO_LOG_START)
 
 
 async def test_a_failure_reaches_every_future_and_nobody_has_to_look() -> None:
     lane, sent = lane_with(3)
     sent[1].cancel()
     lane.fail(TransactionAborted("why", retryable=True))
-    assert not lane.parcels
+    assert not lane.batches
     for each in (sent[0], sent[2]):
         with pytest.raises(TransactionAborted, match="why") as raised:
             each.result()
@@ -86,8 +91,8 @@ async def test_records_do_not_enter_a_batch_that_was_given() -> None:
     batch.append(value=b"b")
     whole = lane.append_batch(batch)
     lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.parcels] == [2, 1]
-    assert lane.delivered(4, -1, NO_LOG_START) == ""
+    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 1]
+    assert lane.acknowledge(4, -1, NO_LOG_START) == ""
     assert whole.result().offset == 4
 
 
@@ -115,42 +120,50 @@ def test_a_closed_batch_takes_nothing() -> None:
 )
 def test_keys_go_where_the_java_client_puts_them(key: bytes, java: int) -> None:
     """The hashes are those of `UtilsTest.testMurmur2` in Apache Kafka."""
-    assert partition_of(key, range(1000)) == (java & 0x7FFFFFFF) % 1000
+    assert partition_for_key(key, range(1000)) == (java & 0x7FFFFFFF) % 1000
 
 
 def test_any_partition_does_for_no_key() -> None:
-    assert partition_of(None, [3]) == 3
+    assert partition_for_key(None, [3]) == 3
 
 
 def test_a_definite_no_decides_and_else_it_goes_again() -> None:
-    assert worst([0, 0]) == Code.NONE
-    assert worst([0, Code.NOT_ENOUGH_REPLICAS]) == Code.NOT_ENOUGH_REPLICAS
-    assert worst([Code.OPERATION_NOT_ATTEMPTED, Code.TOPIC_AUTHORIZATION_FAILED]) == 29
-    assert worst([Code.NOT_COORDINATOR, 12345]) == 12345
+    assert most_severe_code([0, 0]) == KafkaErrorCode.NONE
+    assert (
+        most_severe_code([0, KafkaErrorCode.NOT_ENOUGH_REPLICAS])
+        == KafkaErrorCode.NOT_ENOUGH_REPLICAS
+    )
+    assert (
+        most_severe_code(
+            [KafkaErrorCode.OPERATION_NOT_ATTEMPTED, KafkaErrorCode.TOPIC_AUTHORIZATION_FAILED]
+        )
+        == 29
+    )
+    assert most_severe_code([KafkaErrorCode.NOT_COORDINATOR, 12345]) == 12345
 
 
 @pytest.mark.parametrize(
     ("code", "part", "retryable"),
     [
-        (Code.MESSAGE_TOO_LARGE, "max.message.bytes", False),
-        (Code.TOPIC_AUTHORIZATION_FAILED, "grant WRITE and DESCRIBE on the topic", False),
-        (Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "prefix 'sp:'", False),
-        (Code.INVALID_PRODUCER_EPOCH, "was ended, or lost", True),
-        (Code.PRODUCER_FENCED, "was ended, or lost", True),
-        (Code.ILLEGAL_GENERATION, "no member of its group", False),
+        (KafkaErrorCode.MESSAGE_TOO_LARGE, "max.message.bytes", False),
+        (KafkaErrorCode.TOPIC_AUTHORIZATION_FAILED, "grant WRITE and DESCRIBE on the topic", False),
+        (KafkaErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "prefix 'sp:'", False),
+        (KafkaErrorCode.INVALID_PRODUCER_EPOCH, "was ended, or lost", True),
+        (KafkaErrorCode.PRODUCER_FENCED, "was ended, or lost", True),
+        (KafkaErrorCode.ILLEGAL_GENERATION, "no member of its group", False),
         (12345, "error 12345", False),
     ],
 )
 def test_a_refusal_says_why_and_whether_to_run_again(code: int, part: str, retryable: bool) -> None:
-    assert code not in GOES_AGAIN
-    refused = refusal("t[0]", code)
+    assert code not in RETRIABLE_ERRORS
+    refused = abort_error("t[0]", code)
     assert part in str(refused) and "t[0]" in str(refused)
     assert refused.retryable is retryable
 
 
 def test_options_are_checked_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Options().check("events").codec == 0
-    assert Options(compression_type="gzip").check("events").codec == 1
+    assert ProducerOptions().check("events").codec == 0
+    assert ProducerOptions(compression_type="gzip").check("events").codec == 1
     monkeypatch.setattr(private, "can_compress", lambda kind: False)
     with pytest.raises(ConfigurationError, match="zstd: pip install"):
-        Options(compression_type="zstd").check("events")
+        ProducerOptions(compression_type="zstd").check("events")

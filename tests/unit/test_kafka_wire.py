@@ -19,9 +19,9 @@ from aiokafka.protocol.transaction import (  # type: ignore[import-untyped]
 )
 
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.messages import KafkaRequest
 from syncpoint.participants.kafka.operating import requests
-from syncpoint.participants.kafka.wire import framed
+from syncpoint.participants.kafka.wire import frame_request
 
 WHO = "sp:ü", 2**62, 2**15 - 1
 NUMBER = 4711
@@ -45,23 +45,23 @@ NUMBER = 4711
             ),
         ),
         (messages.add_offsets(*WHO, "readers"), AddOffsetsToTxnRequest_v0(*WHO, "readers")),
-        (messages.find_coordinator("ü", of_group=True), FindCoordinatorRequest_v1("ü", 0)),
-        (messages.find_coordinator("sp", of_group=False), FindCoordinatorRequest_v1("sp", 1)),
+        (messages.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
+        (messages.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
         (messages.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
-        (requests.every_topic(), MetadataRequest_v5(None, False)),
+        (requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
         (
             messages.list_offsets({"a": [0, 7]}, messages.EARLIEST, committed=True),
             OffsetRequest_v2(-1, 1, [("a", [(0, -2), (7, -2)])]),
         ),
     ],
-    ids=lambda each: each.name if isinstance(each, Request) else "",
+    ids=lambda each: each.name if isinstance(each, KafkaRequest) else "",
 )
-def test_requests(request_: Request, same: Any) -> None:
-    form = request_.form
+def test_requests(request_: KafkaRequest, same: Any) -> None:
+    form = request_.codec
     assert (form.key, form.version) == (same.API_KEY, same.API_VERSION)
     header = same.build_request_header(correlation_id=NUMBER, client_id="syncpoint")
     expected = header.encode() + same.encode()
-    assert framed(form, NUMBER, request_.content) == len(expected).to_bytes(4) + expected
+    assert frame_request(form, NUMBER, request_.content) == len(expected).to_bytes(4) + expected
 
 
 def test_a_request_of_a_flexible_version() -> None:
@@ -69,7 +69,10 @@ def test_a_request_of_a_flexible_version() -> None:
     request = messages.describe_transactions(["sp:x"])
     body = b"\x02\x05sp:x\x00"
     expected = b"\x00\x41\x00\x00" + NUMBER.to_bytes(4) + b"\x00\x09syncpoint\x00" + body
-    assert framed(request.form, NUMBER, request.content) == len(expected).to_bytes(4) + expected
+    assert (
+        frame_request(request.codec, NUMBER, request.content)
+        == len(expected).to_bytes(4) + expected
+    )
 
 
 ADDED = [("a", [(0, 0), (7, 51)]), ("ü", []), ("b", [(1, 3)])]
@@ -94,11 +97,11 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
         (messages.produce("", {}, 0), ProduceRequest_v7, (PRODUCED, 9)),
         (messages.add_offsets(*WHO, ""), AddOffsetsToTxnRequest_v0, (9, 16)),
         (
-            messages.find_coordinator("", of_group=True),
+            messages.find_coordinator("", is_group=True),
             FindCoordinatorRequest_v1,
             (9, 15, None, -1, "ü", 2**31 - 1),
         ),
-        (requests.every_topic(), MetadataRequest_v5, METADATA),
+        (requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
         (
             messages.list_offsets({}, messages.LATEST),
             OffsetRequest_v2,
@@ -106,8 +109,8 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
         ),
     ],
 )
-def test_answers(request_: Request, same: Any, fields: tuple[object, ...]) -> None:
+def test_answers(request_: KafkaRequest, same: Any, fields: tuple[object, ...]) -> None:
     expected = same.RESPONSE_TYPE(*fields)
-    answer = request_.form.read(NUMBER.to_bytes(4) + expected.encode())
+    answer = request_.codec.read(NUMBER.to_bytes(4) + expected.encode())
     names = answer._fields if len(answer) < len(fields) else expected.SCHEMA.names
     assert list(answer) == [getattr(expected, name) for name in names]

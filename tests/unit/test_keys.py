@@ -17,11 +17,11 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.engine.engine import Engine
-from syncpoint.coordinator.log.base import Attempt, KeyState, Proposal
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.log.base import KeyAttempt, KeyState, Proposal
 from syncpoint.coordinator.model import ABORT, Claim, MemberId, TransactionId
 from syncpoint.coordinator.transaction import keys
-from syncpoint.coordinator.transaction.keys import SPACE
+from syncpoint.coordinator.transaction.keys import KEY_SPACE
 from syncpoint.participants.memory import Memory
 
 
@@ -52,7 +52,9 @@ async def test_of_many_callers_one_asks_the_log(
     engine, asked, go = shop.engine(), [], asyncio.Event()
     name_attempt = engine.log.name_attempt
 
-    async def counted(claim: Claim, attempt: Attempt, expected: TransactionId | None) -> KeyState:
+    async def counted(
+        claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
+    ) -> KeyState:
         asked.append(attempt)
         return await name_attempt(claim, attempt, expected)
 
@@ -66,12 +68,12 @@ async def test_of_many_callers_one_asks_the_log(
 
     placing = [asyncio.create_task(place("a")) for _ in range(50)]
     async with asyncio.timeout(10):
-        while len(asked) < 2 or keys._lines[engine]["a"].callers < 49:
+        while len(asked) < 2 or keys._queues[engine]["a"].callers < 49:
             await asyncio.sleep(0)
     go.set()
     assert await asyncio.gather(*placing) == [7] * 50
     assert len(asked) == 3, "who commits, who waits for him, and who finds that he has"
-    assert not keys._lines[engine]
+    assert not keys._queues[engine]
 
 
 async def test_after_an_abort_the_next_call_runs_anew(shop: Coordinator, stock: Memory) -> None:
@@ -153,7 +155,7 @@ async def test_a_log_that_does_not_answer_holds_nobody_longer_than_the_deadline(
             pytest.fail("it began")
 
 
-def engine_of(shop: Coordinator) -> Engine:
+def engine_of(shop: Coordinator) -> TransactionEngine:
     return shop.engine()
 
 
@@ -161,8 +163,8 @@ async def test_an_attempt_whose_owner_vanished_is_aborted_when_its_time_is_over(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
-    lost = engine.draw()
-    await engine.log.name_attempt(Claim(SPACE, "a"), Attempt(lost, 100, engine.member), None)
+    lost = engine.generate_id()
+    await engine.log.name_attempt(Claim(KEY_SPACE, "a"), KeyAttempt(lost, 100, engine.member), None)
     async with shop.transaction(key="a"):
         await stock.put("a", 1)
     assert stock.committed == {"a": 1}
@@ -173,8 +175,8 @@ async def test_an_attempt_whose_owner_is_dead_is_aborted_at_once(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
-    lost, dead = engine.draw(), MemberId("d" * 16)
-    await engine.log.name_attempt(Claim(SPACE, "a"), Attempt(lost, 3_600_000, dead), None)
+    lost, dead = engine.generate_id(), MemberId("d" * 16)
+    await engine.log.name_attempt(Claim(KEY_SPACE, "a"), KeyAttempt(lost, 3_600_000, dead), None)
     async with shop.transaction(key="a", timeout=1):
         await stock.put("a", 1)
     assert stock.committed == {"a": 1}
@@ -185,9 +187,11 @@ async def test_a_former_attempt_below_the_horizon_is_judged_by_the_claim(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
-    lost = engine.draw()
-    await engine.log.name_attempt(Claim(SPACE, "a"), Attempt(lost, 60_000, engine.member), None)
-    await engine.log.raise_horizon(engine.draw())
+    lost = engine.generate_id()
+    await engine.log.name_attempt(
+        Claim(KEY_SPACE, "a"), KeyAttempt(lost, 60_000, engine.member), None
+    )
+    await engine.log.raise_horizon(engine.generate_id())
     async with shop.transaction(key="a"):
         await stock.put("a", 1)
     assert stock.committed == {"a": 1}

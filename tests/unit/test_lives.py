@@ -5,28 +5,32 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.copies import AskLife, are_apart
-from syncpoint.participants.postgres.lives import Lives
-from syncpoint.participants.postgres.statements import BranchToken, Greeting
+from syncpoint.participants.postgres.copies import FetchIncarnation, are_different_servers
+from syncpoint.participants.postgres.lives import IncarnationTracker
+from syncpoint.participants.postgres.statements import PostgresBranchToken, PostgresServerInfo
 
 SYSTEM = 7
 
 
-def greeting(life: int, next_number: int, timeline: int = 1, system: int = SYSTEM) -> Greeting:
-    return Greeting(False, system, timeline, "on", 10, "shop", 1, 1, life, next_number)
+def greeting(
+    life: int, next_number: int, timeline: int = 1, system: int = SYSTEM
+) -> PostgresServerInfo:
+    return PostgresServerInfo(False, system, timeline, "on", 10, "shop", 1, 1, life, next_number)
 
 
-def token(number: int, life: int, timeline: int = 1) -> BranchToken:
-    return BranchToken(number, SYSTEM, timeline, life)
+def token(number: int, life: int, timeline: int = 1) -> PostgresBranchToken:
+    return PostgresBranchToken(number, SYSTEM, timeline, life)
 
 
-def lives(*greetings: Greeting, promised: BranchToken | None = None) -> Lives:
+def lives(
+    *greetings: PostgresServerInfo, promised: PostgresBranchToken | None = None
+) -> IncarnationTracker:
     """As one process has seen them; what it was promised came after the first."""
-    found = Lives()
+    found = IncarnationTracker()
     for number, each in enumerate(greetings):
-        found.saw(each)
+        found.observe(each)
         if number == 0 and promised is not None:
-            found.promised(promised)
+            found.record_prepared(promised)
     return found
 
 
@@ -42,8 +46,10 @@ def lives(*greetings: Greeting, promised: BranchToken | None = None) -> Lives:
         (token(120, life=1), greeting(0, 0), False),  # the role may not ask
     ],
 )
-def test_what_a_server_never_had(voted: BranchToken, now: Greeting, lost: bool) -> None:
-    found = lives(greeting(2, 500), now) if now.life == 2 else lives(now)
+def test_what_a_server_never_had(
+    voted: PostgresBranchToken, now: PostgresServerInfo, lost: bool
+) -> None:
+    found = lives(greeting(2, 500), now) if now.incarnation == 2 else lives(now)
     assert found.has_lost(voted, now) is lost
 
 
@@ -60,7 +66,7 @@ def test_what_the_log_keeps_tells_a_later_process() -> None:
     # It is told once. Who comes later, after more checkpoints, still knows where that life began.
     late = lives(greeting(2, 700))
     assert not late.has_lost(token(120, life=1), greeting(2, 700))
-    assert not late.recall(after)[1] and late.lost(token(120, life=1))
+    assert not late.recall(after)[1] and late.has_lost_on_latest(token(120, life=1))
     # A process that has not noticed yet that the server is another one changes nothing.
     assert lives(greeting(1, 100)).recall(after) == (after, False)
     # Another one has missed a short life in between, and was the first to tell of the next.
@@ -86,13 +92,13 @@ def test_what_the_log_keeps_tells_a_later_process() -> None:
 async def test_two_servers_with_one_past(
     one: list[int], other: list[int], apart: bool | None
 ) -> None:
-    def asking(lives: list[int]) -> AskLife:
+    def asking(lives: list[int]) -> FetchIncarnation:
         async def ask() -> int:
             return lives.pop(0)
 
         return ask
 
-    comparing = are_apart("'a' and 'b'", asking(one), asking(other))
+    comparing = are_different_servers("'a' and 'b'", asking(one), asking(other))
     if apart is None:
         with pytest.raises(ConfigurationError, match="'a' and 'b' are one database, or on two"):
             await comparing

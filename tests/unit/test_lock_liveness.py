@@ -16,21 +16,21 @@ from syncpoint import (
     ConfigurationError,
     Coordinator,
     LockLost,
-    LockNotTaken,
+    LockTimeout,
     LogUnavailable,
     Settings,
     TransactionAborted,
 )
-from syncpoint.coordinator.engine.notes import LogNotes
+from syncpoint.coordinator.engine.notes import LogBackedMetadata
 from syncpoint.coordinator.locks import lock as lock_module
-from syncpoint.coordinator.log.base import Attempt
+from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.members import shared
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.files import FileMembers
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited, identify_process
-from syncpoint.coordinator.members.shared import SharedMembers
+from syncpoint.coordinator.members.shared import KVMembership
 from syncpoint.coordinator.model import LOCKS, Claim, MemberId, RunId, id_floor
-from syncpoint.coordinator.operating.locks import free, held_locks
+from syncpoint.coordinator.operating.locks import force_release, list_held_locks
 from syncpoint.coordinator.transaction import keys
 from syncpoint.saga import locks as saga_locks
 from tests.support.optimistic import MemoryStore, Shelf
@@ -40,8 +40,8 @@ HOLDER, WATCHER = MemberId("a" * 16), MemberId("b" * 16)
 
 
 async def join(shelf, member, beat=None):
-    members = SharedMembers("log", lambda: MemoryStore(shelf))
-    await members.join(member, beat or Beat(int(time.time() * 1000), 1))
+    members = KVMembership("log", lambda: MemoryStore(shelf))
+    await members.join(member, beat or Heartbeat(int(time.time() * 1000), 1))
     return members
 
 
@@ -49,13 +49,13 @@ async def join(shelf, member, beat=None):
 async def test_silent_holder_is_found_with_its_own_clock_until_it_leaves():
     shelf = Shelf()
     watcher = await join(shelf, WATCHER)
-    holder = await join(shelf, HOLDER, Beat(clock_ms=5000, count=1))
+    holder = await join(shelf, HOLDER, Heartbeat(clock_ms=5000, count=1))
     await holder.register_holder(3600)
-    holder._pulse.cancel()
+    holder._keepalive_task.cancel()
     await asyncio.sleep(60)
     assert HOLDER not in await watcher.alive()
     assert 64_000 < (await watcher.find_holder(HOLDER)).clock_ms <= 65_000
-    latecomer = SharedMembers("log", lambda: MemoryStore(shelf))
+    latecomer = KVMembership("log", lambda: MemoryStore(shelf))
     assert (await latecomer.find_holder(HOLDER)).process == os.getpid()
     await holder.leave()
     assert await watcher.find_holder(HOLDER) is None
@@ -74,7 +74,7 @@ def test_holder_death_is_certain_only_on_its_own_machine(is_local, monkeypatch):
         shelf = Shelf()
         watcher, holder = await join(shelf, WATCHER), await join(shelf, HOLDER)
         await holder.register_holder(3600)
-        holder._pulse.cancel()
+        holder._keepalive_task.cancel()
         await asyncio.sleep(5)
         assert (await watcher.find_holder(HOLDER) is None) == (is_local and bool(namespace))
         await watcher.leave()
@@ -95,8 +95,8 @@ def test_zombie_process_has_exited():
 async def test_failure_detection_timeout_of_the_silent_member_applies():
     shelf = Shelf()
     watcher = await join(shelf, WATCHER)
-    silent = await join(shelf, HOLDER, Beat(1, 1, failure_detection_timeout=10.0))
-    silent._pulse.cancel()
+    silent = await join(shelf, HOLDER, Heartbeat(1, 1, failure_detection_timeout=10.0))
+    silent._keepalive_task.cancel()
     await asyncio.sleep(9)
     assert HOLDER in await watcher.alive()
     await asyncio.sleep(2)
@@ -109,14 +109,14 @@ async def test_failure_detection_timeout_is_validated_and_published():
         Settings(failure_detection_timeout=0.5).validate()
     settings = Settings(failure_detection_timeout=7)
     async with Coordinator("memory:", cluster="a", settings=settings) as coordinator:
-        (beat,) = (await coordinator.engine().alive()).values()
+        (beat,) = (await coordinator.engine().read_members()).values()
     assert beat.failure_detection_timeout == 7
 
 
 async def test_clock_of_stopped_file_member_advances(tmp_path):
-    holder, watcher = FileMembers(tmp_path), FileMembers(tmp_path)
-    await holder.join(HOLDER, Beat(clock_ms=5000, count=1))
-    await watcher.join(WATCHER, Beat(clock_ms=1, count=1))
+    holder, watcher = FileMembership(tmp_path), FileMembership(tmp_path)
+    await holder.join(HOLDER, Heartbeat(clock_ms=5000, count=1))
+    await watcher.join(WATCHER, Heartbeat(clock_ms=1, count=1))
     written = (tmp_path / WATCHER).stat().st_mtime - 60
     os.utime(tmp_path / HOLDER, (written, written))
     assert (await watcher.find_holder(HOLDER)).clock_ms == pytest.approx(65_000, abs=2)
@@ -187,11 +187,11 @@ async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
     engine, run = one.engine(), RunId(one.engine().draw())
     async with other.lock("b"):
         with failing_writes(one, after=1) as attempts:
-            with pytest.raises(LockNotTaken):
-                await saga_locks.take(engine, run, ["a", "b"], 0)
+            with pytest.raises(LockTimeout):
+                await saga_locks.acquire_locks(engine, run, ["a", "b"], 0)
             while len(attempts) < 2:
                 await asyncio.sleep(0)
-    lock = await saga_locks.take(engine, run, ["a"], 0)
+    lock = await saga_locks.acquire_locks(engine, run, ["a"], 0)
     while engine.releasing:
         await asyncio.sleep(0.01)
     stored = (await engine.log.read_key(lock.held[0].claim)).attempt
@@ -202,16 +202,16 @@ async def test_operator_is_told_when_freeing_fails(pair):
     one, other = pair
     engine = other.engine()
     async with one.lock("a"):
-        (view,) = await held_locks(engine.log, engine.members)
+        (view,) = await list_held_locks(engine.log, engine.members)
         with failing_writes(other), pytest.raises(LogUnavailable):
-            await free(engine.log, view)
+            await force_release(engine.log, view)
 
 
 async def test_lock_with_a_ticket_in_the_future_expires_for_callers_that_do_not_wait(pair):
     """A process whose clock was ahead has used the name, and later tickets must be greater."""
     one, other = pair
     tomorrow = id_floor(int(time.time() * 1000) + 86_400_000)
-    await one.engine().log.name_attempt(Claim(LOCKS, "a"), Attempt(tomorrow, 0, HOLDER), None)
+    await one.engine().log.name_attempt(Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None)
     with pytest.raises(LockLost):
         async with one.lock("a", ttl=0.2), asyncio.timeout(5):
             while not await try_lock(other, "a"):
@@ -221,7 +221,7 @@ async def test_lock_with_a_ticket_in_the_future_expires_for_callers_that_do_not_
 async def test_renewal_restarts_the_ttl_that_an_earlier_caller_observed(pair):
     one, other = pair
     tomorrow = id_floor(int(time.time() * 1000) + 86_400_000)
-    await one.engine().log.name_attempt(Claim(LOCKS, "a"), Attempt(tomorrow, 0, HOLDER), None)
+    await one.engine().log.name_attempt(Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None)
     async with one.lock("a", ttl=0.05) as lock:
         assert not await try_lock(other, "a")
         await asyncio.sleep(0.1)
@@ -233,7 +233,7 @@ async def try_lock(coordinator, name):
     try:
         async with coordinator.lock(name):
             return True
-    except LockNotTaken:
+    except LockTimeout:
         return False
 
 
@@ -259,12 +259,14 @@ async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypat
 @virtual
 async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process():
     shelf, clock = Shelf(), asyncio.get_running_loop().time
-    crashed = await join(shelf, HOLDER, Beat(1, 1, reads_notes=True, failure_detection_timeout=60))
-    crashed._pulse.cancel()
-    restarted = await join(shelf, WATCHER, Beat(1, 1, reads_notes=True))
+    crashed = await join(
+        shelf, HOLDER, Heartbeat(1, 1, reads_notes=True, failure_detection_timeout=60)
+    )
+    crashed._keepalive_task.cancel()
+    restarted = await join(shelf, WATCHER, Heartbeat(1, 1, reads_notes=True))
     started = clock()
     for _ in range(3):
-        assert HOLDER in await LogNotes(None, restarted).living()
+        assert HOLDER in await LogBackedMetadata(None, restarted).living()
         assert await restarted.find_holder(HOLDER) is not None
     assert clock() - started < 3
     assert HOLDER not in await restarted.alive()  # a single recovery round must still wait
@@ -273,15 +275,15 @@ async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process
 
 async def test_key_held_by_an_unconfirmed_member_is_reported_as_in_use(monkeypatch):
     """The wait for that member's long failure-detection timeout is no outage of the log."""
-    monkeypatch.setattr(shared, "SILENT_SECONDS", 0.05)
+    monkeypatch.setattr(shared, "MIN_FAILURE_TIMEOUT", 0.05)
     shelf = Shelf()
-    crashed = await join(shelf, HOLDER, Beat(1, 1, failure_detection_timeout=60))
-    crashed._pulse.cancel()
+    crashed = await join(shelf, HOLDER, Heartbeat(1, 1, failure_detection_timeout=60))
+    crashed._keepalive_task.cancel()
     restarted = await join(shelf, WATCHER)
     async with Coordinator("memory:", cluster="a") as coordinator:
         engine = coordinator.engine()
-        attempt = Attempt(engine.draw(), 60_000, HOLDER)
-        await engine.log.name_attempt(Claim(keys.SPACE, "order"), attempt, None)
+        attempt = KeyAttempt(engine.generate_id(), 60_000, HOLDER)
+        await engine.log.name_attempt(Claim(keys.KEY_SPACE, "order"), attempt, None)
         with pytest.MonkeyPatch.context() as patch, pytest.raises(TransactionAborted):
             patch.setattr(engine.members, "alive", restarted.alive)
             async with asyncio.timeout(10), coordinator.transaction(key="order", timeout=0.2):
@@ -297,10 +299,10 @@ async def test_waiter_whose_clock_is_ahead_honours_the_ttl_of_a_holder_it_never_
     shelf, tomorrow = Shelf(), time.time() + 86_400
     silent = await join(shelf, one.engine().member)
     await silent.register_holder(86_400)
-    silent._pulse.cancel()
-    monkeypatch.setattr(shared, "SILENT_SECONDS", 0.05)
+    silent._keepalive_task.cancel()
+    monkeypatch.setattr(shared, "MIN_FAILURE_TIMEOUT", 0.05)
     monkeypatch.setattr(shared, "time", SimpleNamespace(time=lambda: tomorrow))
-    latecomer = await join(shelf, WATCHER, Beat(int(tomorrow * 1000), 1))
+    latecomer = await join(shelf, WATCHER, Heartbeat(int(tomorrow * 1000), 1))
     monkeypatch.setattr(other.engine().members, "find_holder", latecomer.find_holder)
     async with one.lock("a", ttl=60):
         assert not await try_lock(other, "a")

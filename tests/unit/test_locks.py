@@ -14,7 +14,7 @@ from syncpoint import (
     ConfigurationError,
     Coordinator,
     LockLost,
-    LockNotTaken,
+    LockTimeout,
     ProtocolError,
     Settings,
     TransactionAborted,
@@ -22,7 +22,7 @@ from syncpoint import (
 )
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.log.base import Attempt
+from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_answer
 
@@ -43,7 +43,7 @@ async def test_one_at_a_time_has_it_and_the_others_are_told_who(
     one, other = pair
     async with one.lock("stock/17") as lock:
         token = lock.token
-        with pytest.raises(LockNotTaken, match=f"process {os.getpid()}") as refused:
+        with pytest.raises(LockTimeout, match=f"process {os.getpid()}") as refused:
             async with other.lock("stock/17"):
                 pass
         assert refused.value.retryable and refused.value.since_ms == lock.token
@@ -98,11 +98,11 @@ async def test_a_lock_whose_time_is_over_is_taken_over_unless_it_is_renewed(
 
 def test_a_lock_that_is_renewed_all_the_time_lasts_no_longer_than_its_time() -> None:
     now = 1_800_000_000_000
-    held = Attempt(TransactionId(id_floor(now)), 50, MemberId("a"))
+    held = KeyAttempt(TransactionId(id_floor(now)), 50, MemberId("a"))
     for number in range(10_000):
-        held = rules.renewed(held, TransactionId(id_floor(now + number // 100)), 50, HOUR_MS)
-    assert rules.seconds_left(held, now + 99) == 0.05
-    before = rules.renewed(held, TransactionId(id_floor(now - 1000)), 50, HOUR_MS)
+        held = rules.build_renewal(held, TransactionId(id_floor(now + number // 100)), 50, HOUR_MS)
+    assert rules.seconds_remaining(held, now + 99) == 0.05
+    before = rules.build_renewal(held, TransactionId(id_floor(now - 1000)), 50, HOUR_MS)
     assert before.timeout_ms == held.timeout_ms + 1, "whoever waits sees that it was renewed"
 
 
@@ -129,7 +129,7 @@ async def test_tokens_grow_whatever_the_clocks_say(
             return TransactionId(id_floor(id_time_ms(drawn) + skew)[:19] + drawn[19:])
 
         monkeypatch.setattr(engine, "uuid7", skewed)
-        monkeypatch.setattr(engine.Engine, "_refuse_near_horizon", lambda *_: None)
+        monkeypatch.setattr(engine.TransactionEngine, "_check_clock", lambda *_: None)
         tokens.append(await _token(pair[number % 2], "a"))
     assert tokens == sorted(set(tokens))
 
@@ -147,14 +147,14 @@ async def test_a_forgotten_name_gives_no_smaller_token(
         await log.raise_horizon(much_later)
         await log.forget(10, claims_before_ms=former + 2 * HOUR_MS)
 
-    name_ours = taking.Taking._name_ours
+    name_ours = taking.LockAcquisition._try_claim
 
-    async def forgotten_before(self: taking.Taking, *arguments: object) -> object:
+    async def forgotten_before(self: taking.LockAcquisition, *arguments: object) -> object:
         monkeypatch.undo()
         await forget()
         return await name_ours(self, *arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(taking.Taking, "_name_ours", forgotten_before)
+    monkeypatch.setattr(taking.LockAcquisition, "_try_claim", forgotten_before)
     assert await _token(other, "a") > former + 2 * HOUR_MS
 
 
@@ -223,7 +223,7 @@ async def test_a_forked_child_does_not_own_it(pair: tuple[Coordinator, Coordinat
             os._exit(2)
         _, status = await asyncio.to_thread(os.waitpid, child, 0)
         assert os.waitstatus_to_exitcode(status) == 7
-        with pytest.raises(LockNotTaken):
+        with pytest.raises(LockTimeout):
             await _token(other, "a", wait=0)
 
 
@@ -258,7 +258,7 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
             runs.append(1)
             if len(runs) == 1:
                 state = await _state(coordinator, "a")
-                await taking.give_back(coordinator.engine().log, "a", state)
+                await taking.try_release(coordinator.engine().log, "a", state)
 
         await loses_it_once()
         assert len(runs) == 2
@@ -267,7 +267,7 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
                 coordinator.transactional(**wrong)  # type: ignore[call-overload]
 
 
-async def _state(coordinator: Coordinator, name: str) -> taking.Attempt:
+async def _state(coordinator: Coordinator, name: str) -> taking.KeyAttempt:
     found = await coordinator.engine().log.attempts("lock", "", 10)
     return found[name]
 
@@ -285,7 +285,7 @@ async def test_a_name_is_the_same_however_it_is_composed(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     async with pair[0].lock("caf\u00e9"):
-        with pytest.raises(LockNotTaken):
+        with pytest.raises(LockTimeout):
             await _token(pair[1], "cafe\u0301", wait=0)
 
 

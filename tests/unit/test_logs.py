@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from syncpoint import HeuristicOutcome, OutcomeUnknown, Status, TransactionAborted
-from syncpoint.coordinator.model import Branch, Ending, EndingKind
+from syncpoint.coordinator.model import Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.testing import assert_atomic, crash_at, lose_answer, unreachable
 from tests.support.told import Records
 from tests.support.witness import WitnessedShop
@@ -285,7 +285,7 @@ async def test_a_heuristic_outcome(shop: WitnessedShop, records: Records) -> Non
 async def test_a_heuristic_outcome_that_the_caller_hears(
     shop: WitnessedShop, records: Records
 ) -> None:
-    shop.ledger.ending = Ending(EndingKind.HEURISTIC_HAZARD, "nobody knows")
+    shop.ledger.ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, "nobody knows")
     async with shop.coordinator:
         with pytest.raises(HeuristicOutcome):
             await shop.sell()

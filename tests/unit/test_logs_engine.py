@@ -11,8 +11,8 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 from tests.support.told import Records
 from tests.support.witness import WitnessedShop
@@ -35,7 +35,7 @@ async def test_opening_and_closing(records: Records) -> None:
 
 async def test_a_participant_that_can_neither_be_opened_nor_closed(records: Records) -> None:
     class Stubborn(Memory):
-        async def open(self, binding: Binding) -> str:
+        async def open(self, binding: ParticipantBinding) -> str:
             if self.name == "shut":
                 raise ConfigurationError("it cannot be reached")
             return await super().open(binding)
@@ -72,7 +72,7 @@ async def test_a_log_that_takes_no_marks_and_members_that_take_no_beat(records: 
         async def finish(self, marks: object) -> None:
             raise LogUnavailable("no marks now")
 
-    async def beat(_: Beat) -> None:
+    async def beat(_: Heartbeat) -> None:
         raise LogUnavailable("no beat now")
 
     def levels(what: str) -> list[int]:
@@ -83,7 +83,7 @@ async def test_a_log_that_takes_no_marks_and_members_that_take_no_beat(records: 
         async with bench.scope() as transaction:
             assert transaction.id
             await transaction.enlist(a)
-        bench.engine.members.beat = beat  # type: ignore[method-assign]
+        bench.engine.members.send_heartbeat = beat  # type: ignore[method-assign]
         await until(lambda: len(levels("no-beat")) > 2 and levels("marks-late"))
         # An outage of hours must not fill the disk.
         assert levels("no-beat")[:3] == [logging.WARNING, logging.DEBUG, logging.DEBUG]

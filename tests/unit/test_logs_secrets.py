@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Outcome, TransactionAborted
-from syncpoint.coordinator.engine.transaction_log import Story
+from syncpoint.coordinator.engine.transaction_log import TransactionLogger
 from syncpoint.coordinator.model import Vote, Xid
 from syncpoint.testing import refuse
 from tests.support.told import Records
@@ -74,7 +74,7 @@ async def test_nothing_is_made_where_nobody_listens(
     shop: WitnessedShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[object] = []
-    monkeypatch.setattr(Story, "__init__", lambda self, *_: made.append(self))
+    monkeypatch.setattr(TransactionLogger, "__init__", lambda self, *_: made.append(self))
     monkeypatch.setattr(logging.Logger, "makeRecord", lambda *_, **__: made.append(_))
     logger = logging.getLogger("syncpoint")
     monkeypatch.setattr(logger, "level", logging.WARNING)

@@ -103,7 +103,7 @@ def test_json_is_an_object_a_line_with_every_field() -> None:
         "syncpoint.trial", logging.WARNING, "file", 1, "é\n%s", ("it",), _raised("boom"),
         extra={"transaction": "t", "what": "seen", "participants": ["a"], "verdict": None},
     )  # fmt: skip
-    line = logs._json().format(record)
+    line = logs._create_json_formatter().format(record)
     assert "\n" not in line
     shown = json.loads(line)
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", shown.pop("time"))
@@ -131,16 +131,18 @@ def test_every_command_takes_the_options_of_logs() -> None:
         assert {"log_level", "log_format"} <= parameters.keys(), command.callback.__name__
 
 
-def run(*options: str, place: Path) -> tuple[str, str]:
-    (place / "syncpoint.toml").write_text('cluster = "shop"\nlog = "memory:"\n')
+def run(*options: str, serve_config: Path) -> tuple[str, str]:
+    (serve_config / "syncpoint.toml").write_text('cluster = "shop"\nlog = "memory:"\n')
     command = [sys.executable, "-m", "syncpoint", "recover", *options]
-    done = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=serve_config, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout, done.stderr
 
 
 def test_a_command_logs_json_to_stderr(tmp_path: Path) -> None:
-    output, errors = run("--log-level", "info", "--log-format", "json", "--json", place=tmp_path)
+    output, errors = run(
+        "--log-level", "info", "--log-format", "json", "--json", serve_config=tmp_path
+    )
     json.loads(output)
     shown = [json.loads(line) for line in errors.splitlines()]
     assert [(each["logger"], each["level"], each["what"]) for each in shown] == [
@@ -151,7 +153,7 @@ def test_a_command_logs_json_to_stderr(tmp_path: Path) -> None:
 
 
 def test_a_command_logs_text(tmp_path: Path) -> None:
-    _, errors = run("--log-level", "debug", place=tmp_path)
+    _, errors = run("--log-level", "debug", serve_config=tmp_path)
     assert re.search(r"^\S+ \S+ INFO syncpoint\.coordinator: open: cluster shop", errors, re.M)
 
 

@@ -9,31 +9,31 @@ from functools import partial
 import pytest
 
 from syncpoint import OutcomeUnknown
-from syncpoint.coordinator.engine.transaction_log import FullStory, Story
+from syncpoint.coordinator.engine.transaction_log import DebugTransactionLogger, TransactionLogger
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,
-    Answered,
-    ClaimStands,
+    ClaimConflict,
     CommitRequested,
     Decided,
     Enlisted,
     Event,
     Finished,
     NotRecorded,
+    ProposalRejected,
     Published,
-    Refused,
     Resolved,
+    ResourceDecided,
     Voted,
 )
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Claim,
     Decision,
-    Ending,
-    EndingKind,
     LogId,
     MemberId,
     TransactionId,
@@ -42,7 +42,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.protocol import Phase, Transaction
+from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.support.told import Records
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
@@ -59,16 +59,16 @@ A, B = branch("a", "stock"), branch("b", "broker")
 DELEGATED = Decision(Verdict.DELEGATED, (A,), B)
 
 
-def tell(story: FullStory, *events: Event) -> None:
+def tell(story: DebugTransactionLogger, *events: Event) -> None:
     for event in events:
         story.step(event)
 
 
 def test_a_last_resource(records: Records) -> None:
-    story = FullStory(Transaction(ID), 5.0, ())
+    story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
     tell(story, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
     tell(story, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
-    tell(story, Answered(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
+    tell(story, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
     asked = [(each.participant, each.verb) for each in records.of(ID) if each.what == "asked"]
     assert asked == [
         ("stock", "prepare"), ("broker", "prepare"), ("broker", "commit and decide"),
@@ -84,8 +84,8 @@ def test_a_last_resource(records: Records) -> None:
 
 
 def test_a_key_that_another_transaction_has(records: Records) -> None:
-    story = FullStory(Transaction(ID, claims=(KEY,)), 5.0, (KEY,))
-    tell(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), ClaimStands(KEY, OTHER))
+    story = DebugTransactionLogger(TransactionStateMachine(ID, claims=(KEY,)), 5.0, (KEY,))
+    tell(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), ClaimConflict(KEY, OTHER))
     held = records.one("claim-held")
     assert (held.key, held.holder) == ("order-1", OTHER)
     tell(story, Decided(ABORT))
@@ -94,45 +94,45 @@ def test_a_key_that_another_transaction_has(records: Records) -> None:
 
 
 def test_an_abort_behind_a_lost_answer_may_be_ours(records: Records) -> None:
-    story = FullStory(Transaction(ID), 5.0, ())
+    story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
     tell(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), AbortRequested("late"))
-    story.failed("the log", 1, ConnectionError("lost"))
+    story.attempt_failed("the log", 1, ConnectionError("lost"))
     tell(story, Decided(ABORT))
     assert records.told(ID).decided == [("abort", None)]
-    story.ours = True
+    story.wrote_decision = True
     tell(story, Decided(ABORT))
     assert records.told(ID).decided[-1] == ("abort", True)
 
 
 def test_an_unknown_outcome_is_a_warning_also_where_no_story_is_told(records: Records) -> None:
-    story = Story(Transaction(ID))
-    story.told(None)
-    story.told(ValueError())
-    story.told(OutcomeUnknown("silence", transaction_id=ID))
+    story = TransactionLogger(TransactionStateMachine(ID))
+    story.caller_result(None)
+    story.caller_result(ValueError())
+    story.caller_result(OutcomeUnknown("silence", transaction_id=ID))
     told = records.one("told")
     assert (told.levelno, told.outcome, told.phase) == (logging.WARNING, "unknown", "active")
 
 
 def test_telling_changes_nothing_and_never_fails(records: Records) -> None:
-    heuristic = Ending(EndingKind.HEURISTIC_HAZARD, "nobody knows")
+    heuristic = BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, "nobody knows")
     votes = (PREPARED, Vote(VoteKind.READ_ONLY), Vote(VoteKind.ABORTED, reason="no"))
     decisions = (ABORT, DELEGATED, Decision(Verdict.COMMIT, (A, B)), Decision(Verdict.COMMIT, (A,)))
     events: list[Event] = [
         Enlisted(A, one_phase=True), Enlisted(A), Enlisted(B, last_resource=True), Enlisted(B),
         Enlisted(B, vote=PREPARED), Published(), CommitRequested(), AbortRequested("enough"),
-        Refused(), ClaimStands(KEY, OTHER), NotRecorded("full"),
+        ProposalRejected(), ClaimConflict(KEY, OTHER), NotRecorded("full"),
         *(Voted(each.id, vote) for each in (A, B) for vote in votes),
         *(Decided(each) for each in decisions),
-        *(kind(verdict) for kind in (Answered, Resolved) for verdict in Verdict),
-        *(Finished(each.id, ending) for each in (A, B) for ending in (heuristic, Ending())),
+        *(kind(verdict) for kind in (ResourceDecided, Resolved) for verdict in Verdict),
+        *(Finished(each.id, ending) for each in (A, B) for ending in (heuristic, BranchOutcome())),
     ]  # fmt: skip
     phases = set()
     for seed in range(400):
         chance = random.Random(seed)
         claims = chance.choice([(), (KEY,)])
-        make = chance.choice([partial(Transaction, ID, claims=claims), in_doubt])
+        make = chance.choice([partial(TransactionStateMachine, ID, claims=claims), in_doubt])
         silent, core = make(), make()
-        story = FullStory(core, 5.0, claims)
+        story = DebugTransactionLogger(core, 5.0, claims)
         for _ in range(40):
             event = chance.choice(events)
             try:
@@ -147,5 +147,5 @@ def test_telling_changes_nothing_and_never_fails(records: Records) -> None:
     assert {"answered", "claim-held", "refused", "finished"} <= set(records.whats(ID))
 
 
-def in_doubt() -> Transaction:
-    return Transaction.in_doubt(ID, [A])
+def in_doubt() -> TransactionStateMachine:
+    return TransactionStateMachine.in_doubt(ID, [A])

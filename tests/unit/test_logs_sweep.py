@@ -9,11 +9,17 @@ import pytest
 
 from syncpoint import AlreadyDecided
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.engine.recovery import Recovery
-from syncpoint.coordinator.log.base import Attempt, LogIdentity, Proposal, Reading, RecordUnreadable
+from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.log.base import (
+    KeyAttempt,
+    LogIdentity,
+    Proposal,
+    ReadResult,
+    RecordUnreadable,
+)
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.members.local import LocalMembers
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.members.local import MemoryMembership
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -41,8 +47,8 @@ def shop() -> WitnessedShop:
 async def test_attempts_under_a_key(shop: WitnessedShop, records: Records) -> None:
     async with shop.coordinator:
         engine = shop.coordinator.engine()
-        dead = engine.draw()
-        attempt = Attempt(dead, 60_000, DEAD)
+        dead = engine.generate_id()
+        attempt = KeyAttempt(dead, 60_000, DEAD)
         await engine.log.name_attempt(Claim("key", "order-1"), attempt, None)
         async with shop.coordinator.transaction(key="order-1") as transaction:
             shop.id = transaction.id
@@ -63,16 +69,16 @@ async def test_attempts_under_a_key(shop: WitnessedShop, records: Records) -> No
 async def test_what_the_sweep_leaves_for_a_person(records: Records) -> None:
     a = Scripted("a")
     hour_ago = now_ms() - 3_600_000
-    log = MemoryLog(Register(LogIdentity(LogId("c" * 16), hour_ago)))
+    log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
     async with engine_with(a, log=log) as bench:
         old, done = id_floor(hour_ago + 1_000), id_floor(hour_ago + 2_000)
         await log.propose(Proposal(done, ABORT))
-        bench.engine.newest = bench.engine.draw()
-        recovery = Recovery(bench.engine, {})
-        await recovery.round()
+        bench.engine.newest_id = bench.engine.generate_id()
+        recovery = RecoveryLoop(bench.engine, {})
+        await recovery.sweep()
         xid = Xid(bench.engine.identity.id, DEAD, old, FIRST)
         a.prepared[str(xid)] = Branch(xid, "a")
-        await recovery.round()
+        await recovery.sweep()
     assert records.one("horizon").horizon == bench.engine.horizon
     assert records.one("forgotten").count == 1
     assert records.whats(old) == ["seen", "driven", "proposed", "refused", "quarantined"]
@@ -84,15 +90,15 @@ async def test_what_the_sweep_leaves_for_a_person(records: Records) -> None:
 async def test_what_the_sweep_cannot_do_is_said_once(records: Records) -> None:
     a = Scripted("a")
     async with engine_with(a) as bench:
-        xid = Xid(bench.engine.identity.id, DEAD, bench.engine.draw(), FIRST)
+        xid = Xid(bench.engine.identity.id, DEAD, bench.engine.generate_id(), FIRST)
         a.prepared[str(xid)] = Branch(xid, "a")
         a.failures["rollback"] = 3
-        recovery = Recovery(bench.engine, {})
+        recovery = RecoveryLoop(bench.engine, {})
         for _ in range(4):
-            await recovery.round()
+            await recovery.sweep()
         a.failures["recover"] = 2
-        await recovery.round()
-        await recovery.round()
+        await recovery.sweep()
+        await recovery.sweep()
     complaint, of_participant = (e for e in records.all if getattr(e, "what", "") == "complaint")
     assert vars(complaint)["transaction"] == xid.transaction
     assert "a does not answer rollback" in vars(complaint)["reason"]
@@ -107,7 +113,7 @@ async def test_a_record_that_cannot_be_read(records: Records) -> None:
     class Damaged(MemoryLog):
         damaged = TransactionId("")
 
-        async def read(self, transaction: TransactionId) -> Reading:
+        async def read(self, transaction: TransactionId) -> ReadResult:
             if transaction == self.damaged:
                 raise RecordUnreadable("a record stands that cannot be read")
             return await super().read(transaction)
@@ -115,11 +121,11 @@ async def test_a_record_that_cannot_be_read(records: Records) -> None:
     a, log = Scripted("a"), Damaged()
     async with engine_with(a, log=log) as bench:
         engine = bench.engine
-        xid = Xid(engine.identity.id, DEAD, engine.draw(), FIRST)
+        xid = Xid(engine.identity.id, DEAD, engine.generate_id(), FIRST)
         log.damaged = xid.transaction
         a.prepared[str(xid)] = Branch(xid, "a")
-        recovery = Recovery(engine, {})
-        await recovery.round()
+        recovery = RecoveryLoop(engine, {})
+        await recovery.sweep()
     complaint = records.one("complaint")
     assert complaint.transaction == xid.transaction and "cannot be read" in complaint.reason
 
@@ -128,14 +134,14 @@ async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPa
     async def fail(*_: object) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(Recovery, "_drive_one", fail)
+    monkeypatch.setattr(RecoveryLoop, "_drive_one", fail)
     a = Scripted("a")
     async with engine_with(a) as bench:
         engine = bench.engine
-        xid = Xid(engine.identity.id, DEAD, engine.draw(), FIRST)
+        xid = Xid(engine.identity.id, DEAD, engine.generate_id(), FIRST)
         a.prepared[str(xid)] = Branch(xid, "a")
-        recovery = Recovery(engine, {})
-        await recovery.round()
+        recovery = RecoveryLoop(engine, {})
+        await recovery.sweep()
         assert "cannot be driven: a bug" in records.one("complaint").reason
         assert records.one("complaint").transaction == xid.transaction
         records.all.clear()
@@ -143,7 +149,7 @@ async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPa
         sweep = asyncio.create_task(recovery.run())
         while not records.all:
             await asyncio.sleep(0)
-        engine.members = LocalMembers({})
+        engine.members = MemoryMembership({})
         engine.log = Silent()
         while len(records.all) < 2:
             await asyncio.sleep(0.001)

@@ -12,15 +12,15 @@ import pytest
 from syncpoint.coordinator import testing
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.log.base import Incident, Mark, Proposal
+from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.operating.examining import examine
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.operating.next_step import Actor
-from syncpoint.coordinator.operating.picture import Picture, State
-from syncpoint.coordinator.operating.resolving import read_order, resolve
+from syncpoint.coordinator.operating.examining import describe_transaction
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.operating.next_step import NextActor
+from syncpoint.coordinator.operating.picture import ClusterSnapshot, TransactionViewState
+from syncpoint.coordinator.operating.resolving import parse_order, resolve
 from syncpoint.coordinator.server import watcher
-from syncpoint.coordinator.server.watcher import Sight
+from syncpoint.coordinator.server.watcher import PollResult
 from syncpoint.testing import Memory
 from tests.support.dashboard_place import DEAD, Place
 from tests.unit.ordering import until
@@ -29,35 +29,35 @@ from tests.unit.ordering import until
 async def test_a_participant_that_cannot_list_its_branches_is_named() -> None:
     stock, bins = Memory("stock"), Memory("bins")
     async with testing.coordinator(stock, bins) as coordinator:
-        assert (await look(coordinator)).unreachable == {}
+        assert (await take_snapshot(coordinator)).unreachable == {}
         with testing.unreachable(stock):
-            assert list((await look(coordinator)).unreachable) == ["stock"]
+            assert list((await take_snapshot(coordinator)).unreachable) == ["stock"]
 
 
 async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """It keeps its locks, so that nobody may read that it has ended."""
-    monkeypatch.setattr(engine, "PUBLISHED_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
     stock = Memory("stock")
     async with testing.coordinator(stock) as coordinator:
         with pytest.raises(TransactionAborted):
             async with coordinator.transaction(timeout=30) as transaction:
                 await stock.put("apples", 1)
                 async with asyncio.timeout(20):
-                    while not (await look(coordinator)).views:
+                    while not (await take_snapshot(coordinator)).views:
                         await asyncio.sleep(0.01)
-                order = read_order(transaction.id, "abort", None, "it blocks others", by="ann")
+                order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
                 said = (await resolve(coordinator, order)).said
                 assert "its owner keeps its locks until its function returns, for at most" in said
-                (view,) = (await look(coordinator)).views
-                assert (view.state, view.phase) == (State.IN_FLIGHT, "aborted")
+                (view,) = (await take_snapshot(coordinator)).views
+                assert (view.state, view.phase) == (TransactionViewState.IN_FLIGHT, "aborted")
                 assert [(each.participant, each.state) for each in view.branches] == [
                     ("stock", "working")
                 ]
-                shown = (await examine(coordinator, transaction.id)).shown
+                shown = (await describe_transaction(coordinator, transaction.id)).detail
                 assert shown is not None and "Its owner keeps its locks until" in shown.next.text
-                assert (shown.next.actor, shown.decision) == (Actor.OWNER, "abort")
+                assert (shown.next.actor, shown.decision) == (NextActor.OWNER, "abort")
         async with asyncio.timeout(20):
-            while (await look(coordinator)).views:  # until it has said so itself
+            while (await take_snapshot(coordinator)).views:  # until it has said so itself
                 await asyncio.sleep(0.01)
 
 
@@ -92,7 +92,7 @@ class Troubled:
         else:
             for each in (stock, bins):
                 each.prepared.pop(str(branch.xid), None)
-            await log.finish([Mark(transaction, branch.id)])
+            await log.finish([CompletionMark(transaction, branch.id)])
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -101,14 +101,14 @@ async def test_looking_again_tells_the_same_as_for_the_first_time(
 ) -> None:
     place = Place(tmp_path)
     await place.coordinator.open(sweep=False)
-    troubled, former, seen = Troubled(place, seed), Picture(), set[State]()
+    troubled, former, seen = Troubled(place, seed), ClusterSnapshot(), set[TransactionViewState]()
     for _ in range(60):
         await troubled.change()
-        found = await look(place.coordinator, former=former)
-        assert found.views == (await look(place.coordinator)).views
+        found = await take_snapshot(place.coordinator, previous=former)
+        assert found.views == (await take_snapshot(place.coordinator)).views
         former = found
         seen |= {each.state for each in found.views}
-    assert seen == {*State} - {State.FINISHED}
+    assert seen == {*TransactionViewState} - {TransactionViewState.FINISHED}
     await place.coordinator.close()
 
 
@@ -119,24 +119,26 @@ async def test_what_is_counted_along_the_way_is_what_there_is(tmp_path: Path) ->
     for _ in range(100):
         await troubled.change()
         await place.look()
-        sight = place.house.desk.watcher.sight
+        sight = place.house.desk.poller.latest
         found = Counter(each.state for each in sight.views)
-        assert sight.counts == {state: found[state] for state in State}
-        assert sight.left == Counter(name for each in sight.views for name in each.left_at)
+        assert sight.counts == {state: found[state] for state in TransactionViewState}
+        assert sight.in_doubt_counts == Counter(
+            name for each in sight.views for name in each.unresolved_participants
+        )
     await place.coordinator.close()
 
 
 async def test_a_daemon_looks_only_while_somebody_watches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "PAUSE_SECONDS", 0.001)
-    monkeypatch.setattr(watcher, "RESTING_SECONDS", 0.001)
+    monkeypatch.setattr(watcher, "MIN_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(watcher, "IDLE_POLL_INTERVAL", 0.001)
     place = Place(tmp_path)
     await place.coordinator.open(sweep=False)
-    ours = place.house.desk.watcher
-    looks, notes, look_around, note = 0, 0, ours._look, ours._note_counts
+    ours = place.house.desk.poller
+    looks, notes, look_around, note = 0, 0, ours._poll, ours._sample_counters
 
-    async def count_look() -> Sight:
+    async def count_look() -> PollResult:
         nonlocal looks
         looks += 1
         return await look_around()
@@ -146,22 +148,22 @@ async def test_a_daemon_looks_only_while_somebody_watches(
         notes += 1
         await note()
 
-    monkeypatch.setattr(ours, "_look", count_look)
-    monkeypatch.setattr(ours, "_note_counts", count_note)
+    monkeypatch.setattr(ours, "_poll", count_look)
+    monkeypatch.setattr(ours, "_sample_counters", count_note)
     watching = asyncio.create_task(ours.run())
     await until(lambda: notes > 5)
     assert looks == 1 and ours.history.spans
     left = place.leave(place.stock, ago_ms=60_000)
     assert left in (await place.get("/transactions")).text, "who asks gets a sight of now"
     await until(lambda: looks > 5)  # in case that more is asked
-    monkeypatch.setattr(watcher, "WATCHED_SECONDS", 0.0)
-    await until(lambda: ours._is_resting)
-    stream = ours.news(1.0)
-    assert (await anext(stream)) is not None and not ours._is_resting
+    monkeypatch.setattr(watcher, "ACTIVE_SECONDS", 0.0)
+    await until(lambda: ours._is_idle)
+    stream = ours.subscribe(1.0)
+    assert (await anext(stream)) is not None and not ours._is_idle
     before = looks
     await until(lambda: looks > before + 5)
     await stream.aclose()
-    await until(lambda: ours._is_resting)
+    await until(lambda: ours._is_idle)
     watching.cancel()
     await asyncio.gather(watching, return_exceptions=True)
     await place.coordinator.close()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.lra import driver, journal, keeper, model, rules
-from syncpoint.coordinator.lra.answers import ENDED, Known
+from syncpoint.coordinator.lra.answers import SUCCESS_STATUS, CallbackResult
 from tests.support.lra_world import play
 
 SEEDS = range(100)
@@ -29,12 +29,12 @@ def test_every_action_ends_as_it_was_told_whoever_crashes() -> None:
     assert not wrong
 
 
-def _no_answer_is_done(way: Any, answer: Any) -> Known:
-    return Known(ENDED[way])
+def _no_answer_is_done(way: Any, answer: Any) -> CallbackResult:
+    return CallbackResult(SUCCESS_STATUS[way])
 
 
 def _the_last_order_counts(lra: Any, way: Any, **options: Any) -> Any:
-    return [] if lra.way is way else [model.Told(way, options.get("settled", False))]
+    return [] if lra.way is way else [model.OutcomeRequested(way, options.get("settled", False))]
 
 
 def _successors_are_sure(make: Callable[..., Any]) -> Callable[..., Any]:
@@ -45,8 +45,8 @@ def _successors_are_sure(make: Callable[..., Any]) -> Callable[..., Any]:
     ("module", "name", "bug"),
     [
         (driver, "read_callback", _no_answer_is_done),
-        (keeper, "Driver", _successors_are_sure(driver.Driver)),
-        (keeper.Keeper, "_care_for", lambda *anything: asyncio.sleep(0)),
+        (keeper, "Driver", _successors_are_sure(driver.LRADriver)),
+        (keeper.LRAManager, "_care_for", lambda *anything: asyncio.sleep(0)),
         (rules, "begin_nested", lambda lra, nested: []),
     ],
 )

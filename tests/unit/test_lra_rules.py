@@ -9,25 +9,30 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.addresses import Allowed
-from syncpoint.coordinator.lra.answers import Answer, Known, read_callback, read_state
-from syncpoint.coordinator.lra.model import (
-    Answered,
-    Began,
-    Forgotten,
-    Joined,
-    Left,
-    LongRunningAction,
-    Moved,
-    Notified,
-    Task,
-    Told,
-    Way,
+from syncpoint.coordinator.lra.addresses import CallbackAllowlist
+from syncpoint.coordinator.lra.answers import (
+    CallbackResult,
+    ParticipantResponse,
+    classify_callback,
+    classify_status,
 )
-from syncpoint.coordinator.lra.rules import Refused
-from syncpoint.participants.lra.wire import Links, ParticipantStatus, read_links
+from syncpoint.coordinator.lra.model import (
+    AfterDelivered,
+    CallbackType,
+    ForgetDelivered,
+    LongRunningAction,
+    LRAOutcome,
+    LRAStarted,
+    OutcomeRequested,
+    ParticipantJoined,
+    ParticipantLeft,
+    ParticipantMoved,
+    ParticipantResponded,
+)
+from syncpoint.coordinator.lra.rules import LRARequestError
+from syncpoint.participants.lra.wire import Links, ParticipantStatus, parse_links
 
-CLOSE, CANCEL = Way.CLOSE, Way.CANCEL
+CLOSE, CANCEL = LRAOutcome.CLOSE, LRAOutcome.CANCEL
 WHOLE = Links("http://a/do", "http://a/undo", "http://a/how", "http://a/drop", "http://a/end")
 BELOW = Links("http://a/p/complete", "http://a/p/compensate", "http://a/p/status")
 LISTENER = Links(after="http://b/end")
@@ -52,31 +57,43 @@ S = ParticipantStatus
     ],
 )  # fmt: skip
 def test_links_in_any_form(text: str, links: Links) -> None:
-    assert read_links(text) == links
-    assert read_links(links.header) == links
+    assert parse_links(text) == links
+    assert parse_links(links.header) == links
 
 
 @pytest.mark.parametrize("text", ["nonsense", "http://a b", '<http://a>; rel="after" and more'])
 def test_what_is_no_link_is_quoted(text: str) -> None:
     with pytest.raises(ValueError, match="is no link: write <http://host/path>"):
-        read_links(text)
+        parse_links(text)
 
 
 @pytest.mark.parametrize(
     ("way", "answer", "known"),
     [
-        (CLOSE, Answer(200, "FailedToComplete"), Known(S.FAILED_TO_COMPLETE)),
-        (CANCEL, Answer(200, '"FailedToCompensate"\n'), Known(S.FAILED_TO_COMPENSATE)),
-        (CANCEL, Answer(202, "FailedToComplete"), Known(S.FAILED_TO_COMPENSATE)),
-        (CANCEL, Answer(200, "Compensating"), Known(S.COMPENSATING)),
-        (CANCEL, Answer(200, "done"), Known(S.COMPENSATED)),
-        (CLOSE, Answer(204), Known(S.COMPLETED)),
-        (CANCEL, Answer(410), Known(S.COMPENSATED)),
-        (CANCEL, Answer(202), Known(S.COMPENSATING)),
-        (CLOSE, Answer(409, "FailedToComplete"), Known(S.FAILED_TO_COMPLETE)),
-        (CANCEL, Answer(409, '"Completed"\n'), Known(S.FAILED_TO_COMPENSATE)),
+        (CLOSE, ParticipantResponse(200, "FailedToComplete"), CallbackResult(S.FAILED_TO_COMPLETE)),
+        (
+            CANCEL,
+            ParticipantResponse(200, '"FailedToCompensate"\n'),
+            CallbackResult(S.FAILED_TO_COMPENSATE),
+        ),
+        (
+            CANCEL,
+            ParticipantResponse(202, "FailedToComplete"),
+            CallbackResult(S.FAILED_TO_COMPENSATE),
+        ),
+        (CANCEL, ParticipantResponse(200, "Compensating"), CallbackResult(S.COMPENSATING)),
+        (CANCEL, ParticipantResponse(200, "done"), CallbackResult(S.COMPENSATED)),
+        (CLOSE, ParticipantResponse(204), CallbackResult(S.COMPLETED)),
+        (CANCEL, ParticipantResponse(410), CallbackResult(S.COMPENSATED)),
+        (CANCEL, ParticipantResponse(202), CallbackResult(S.COMPENSATING)),
+        (CLOSE, ParticipantResponse(409, "FailedToComplete"), CallbackResult(S.FAILED_TO_COMPLETE)),
+        (CANCEL, ParticipantResponse(409, '"Completed"\n'), CallbackResult(S.FAILED_TO_COMPENSATE)),
         *(
-            (CLOSE, Answer(status, body), Known(S.COMPLETING, is_clear=False))
+            (
+                CLOSE,
+                ParticipantResponse(status, body),
+                CallbackResult(S.COMPLETING, is_conclusive=False),
+            )
             for status, body in (
                 *((status, "") for status in (0, 302, 400, 404, 409, 500, 503)),
                 *((409, "no"), (500, "FailedToComplete")),
@@ -84,58 +101,80 @@ def test_what_is_no_link_is_quoted(text: str) -> None:
         ),
     ],
 )
-def test_the_answers_to_complete_and_compensate(way: Way, answer: Answer, known: Known) -> None:
-    assert read_callback(way, answer) == known
+def test_the_answers_to_complete_and_compensate(
+    way: LRAOutcome, answer: ParticipantResponse, known: CallbackResult
+) -> None:
+    assert classify_callback(way, answer) == known
 
 
 @pytest.mark.parametrize(
     ("way", "answer", "known"),
     [
-        (CLOSE, Answer(200, "Completed"), Known(S.COMPLETED)),
-        (CLOSE, Answer(200, "Completing"), Known(S.COMPLETING)),
-        (CLOSE, Answer(200, "Active"), Known(S.COMPLETING, calls=True)),
-        (CLOSE, Answer(200, "FailedToComplete"), Known(S.FAILED_TO_COMPLETE)),
-        (CLOSE, Answer(200, "Compensated"), Known(S.FAILED_TO_COMPLETE)),
-        (CANCEL, Answer(200, "Completed"), Known(S.COMPENSATING, calls=True)),
-        (CANCEL, Answer(200, '"Compensated"'), Known(S.COMPENSATED)),
-        (CANCEL, Answer(200, ""), Known(S.COMPENSATING, calls=True)),
-        (CANCEL, Answer(200, "<html>"), Known(S.COMPENSATING, calls=True)),
-        (CANCEL, Answer(202), Known(S.COMPENSATING)),
-        (CANCEL, Answer(410), Known(S.COMPENSATED)),
-        (CANCEL, Answer(404), Known(S.COMPENSATING, calls=True, is_clear=False)),
-        (CANCEL, Answer(503), Known(S.COMPENSATING, is_clear=False)),
-        (CANCEL, Answer(0), Known(S.COMPENSATING, is_clear=False)),
+        (CLOSE, ParticipantResponse(200, "Completed"), CallbackResult(S.COMPLETED)),
+        (CLOSE, ParticipantResponse(200, "Completing"), CallbackResult(S.COMPLETING)),
+        (
+            CLOSE,
+            ParticipantResponse(200, "Active"),
+            CallbackResult(S.COMPLETING, needs_callback=True),
+        ),
+        (CLOSE, ParticipantResponse(200, "FailedToComplete"), CallbackResult(S.FAILED_TO_COMPLETE)),
+        (CLOSE, ParticipantResponse(200, "Compensated"), CallbackResult(S.FAILED_TO_COMPLETE)),
+        (
+            CANCEL,
+            ParticipantResponse(200, "Completed"),
+            CallbackResult(S.COMPENSATING, needs_callback=True),
+        ),
+        (CANCEL, ParticipantResponse(200, '"Compensated"'), CallbackResult(S.COMPENSATED)),
+        (CANCEL, ParticipantResponse(200, ""), CallbackResult(S.COMPENSATING, needs_callback=True)),
+        (
+            CANCEL,
+            ParticipantResponse(200, "<html>"),
+            CallbackResult(S.COMPENSATING, needs_callback=True),
+        ),
+        (CANCEL, ParticipantResponse(202), CallbackResult(S.COMPENSATING)),
+        (CANCEL, ParticipantResponse(410), CallbackResult(S.COMPENSATED)),
+        (
+            CANCEL,
+            ParticipantResponse(404),
+            CallbackResult(S.COMPENSATING, needs_callback=True, is_conclusive=False),
+        ),
+        (CANCEL, ParticipantResponse(503), CallbackResult(S.COMPENSATING, is_conclusive=False)),
+        (CANCEL, ParticipantResponse(0), CallbackResult(S.COMPENSATING, is_conclusive=False)),
     ],
 )
-def test_the_answers_to_the_question_for_the_status(way: Way, answer: Answer, known: Known) -> None:
-    assert read_state(way, answer) == known
+def test_the_answers_to_the_question_for_the_status(
+    way: LRAOutcome, answer: ParticipantResponse, known: CallbackResult
+) -> None:
+    assert classify_status(way, answer) == known
 
 
 def action(*links: Links, parent: str = "") -> LongRunningAction:
-    return LongRunningAction().after([Began("id", parent=parent), *map(Joined, links)])
+    return LongRunningAction().apply(
+        [LRAStarted("id", parent=parent), *map(ParticipantJoined, links)]
+    )
 
 
 def play(lra: LongRunningAction, *fails: int) -> tuple[LongRunningAction, list[str]]:
     """Do all that is to be done; who `fails` can never end. The tasks, each with its number."""
     done = []
-    while lra.has_tasks:
+    while lra.has_pending_callbacks:
         for number in reversed(range(len(lra.participants))):
-            while task := lra.task_of(number):
+            while task := lra.next_callback(number):
                 done.append(f"{task} {number}")
-                lra = lra.after([event_of(lra, number, task, has_failed=number in fails)])
+                lra = lra.apply([event_of(lra, number, task, has_failed=number in fails)])
     return lra, done
 
 
 def event_of(
-    lra: LongRunningAction, number: int, task: Task, *, has_failed: bool
-) -> Answered | Forgotten | Notified:
-    if task in (Task.FORGET, Task.AFTER):
-        return Forgotten(number) if task is Task.FORGET else Notified(number)
+    lra: LongRunningAction, number: int, task: CallbackType, *, has_failed: bool
+) -> ParticipantResponded | ForgetDelivered | AfterDelivered:
+    if task in (CallbackType.FORGET, CallbackType.AFTER):
+        return ForgetDelivered(number) if task is CallbackType.FORGET else AfterDelivered(number)
     ended = {
-        Task.COMPLETE: (S.COMPLETED, S.FAILED_TO_COMPLETE),
-        Task.COMPENSATE: (S.COMPENSATED, S.FAILED_TO_COMPENSATE),
+        CallbackType.COMPLETE: (S.COMPLETED, S.FAILED_TO_COMPLETE),
+        CallbackType.COMPENSATE: (S.COMPENSATED, S.FAILED_TO_COMPENSATE),
     }
-    return Answered(number, ended[task][has_failed])
+    return ParticipantResponded(number, ended[task][has_failed])
 
 
 @pytest.mark.parametrize(
@@ -148,41 +187,41 @@ def event_of(
     ],
 )
 def test_an_action_ends_as_it_was_told(
-    way: Way, fails: tuple[int, ...], status: str, done: list[str]
+    way: LRAOutcome, fails: tuple[int, ...], status: str, done: list[str]
 ) -> None:
     lra = action(WHOLE, LISTENER)
-    assert lra.status == "Active" and not lra.has_tasks
-    lra = lra.after(rules.end(lra, way))
-    assert lra.status == ("Closing" if way is CLOSE else "Cancelling") and not lra.is_over
+    assert lra.status == "Active" and not lra.has_pending_callbacks
+    lra = lra.apply(rules.end(lra, way))
+    assert lra.status == ("Closing" if way is CLOSE else "Cancelling") and not lra.is_finished
     assert not rules.end(lra, CLOSE) and not rules.end(lra, CANCEL), "the first order counts"
     lra, found = play(lra, *fails)
     assert lra.status == status and sorted(found) == sorted(done)
     assert found.index("after 1") > found.index(done[1] if not fails else done[0])
-    assert lra.is_over is not lra.has_failed
+    assert lra.is_finished is not lra.has_failed
     if lra.has_failed:
-        assert lra.after(rules.acknowledge(lra, "ann")).is_over
+        assert lra.apply(rules.acknowledge(lra, "ann")).is_finished
 
 
 def test_a_nested_action_can_be_cancelled_until_its_parent_ends() -> None:
     nested = action(WHOLE, parent="outer")
-    closed, done = play(nested.after(rules.end(nested, CLOSE)))
-    assert (closed.status, done, closed.is_over) == ("Closed", ["complete 0"], False)
+    closed, done = play(nested.apply(rules.end(nested, CLOSE)))
+    assert (closed.status, done, closed.is_finished) == ("Closed", ["complete 0"], False)
     assert not rules.end(closed, CLOSE)
-    cancelled, done = play(closed.after(rules.end(closed, CANCEL)))
+    cancelled, done = play(closed.apply(rules.end(closed, CANCEL)))
     assert (cancelled.status, done) == ("Cancelled", ["compensate 0", "after 0"])
-    settled, done = play(closed.after(rules.end(closed, CLOSE, settled=True)))
-    assert (settled.status, done, settled.is_over) == ("Closed", ["forget 0", "after 0"], True)
+    settled, done = play(closed.apply(rules.end(closed, CLOSE, settled=True)))
+    assert (settled.status, done, settled.is_finished) == ("Closed", ["forget 0", "after 0"], True)
     assert not rules.end(settled, CANCEL)
-    at_once, done = play(nested.after(rules.end(nested, CLOSE, settled=True)))
-    assert (at_once.is_over, done) == (True, ["complete 0", "after 0"])
+    at_once, done = play(nested.apply(rules.end(nested, CLOSE, settled=True)))
+    assert (at_once.is_finished, done) == (True, ["complete 0", "after 0"])
 
 
 def test_who_may_join_and_when() -> None:
     lra = action(WHOLE)
     again = Links(WHOLE.complete, WHOLE.compensate)
-    assert rules.number_of(lra, again) == 0, "it is the same one, with fewer links"
+    assert rules.find_participant(lra, again) == 0, "it is the same one, with fewer links"
     assert rules.join(lra, WHOLE, "", 0) == [] and rules.join(lra, LISTENER, "", 0)
-    closing = lra.after(rules.end(lra, CLOSE))
+    closing = lra.apply(rules.end(lra, CLOSE))
     assert rules.join(closing, LISTENER, "", 0)
     both = Links(compensate="http://c/undo", after="http://c/end")
     for refused in (
@@ -195,27 +234,27 @@ def test_who_may_join_and_when() -> None:
     ):
         assert _status(refused) == 412
     assert _status(lambda: rules.leave(lra, None)) == 400
-    left = lra.after(rules.leave(lra, 0))
-    assert play(left.after([Told(CANCEL)]))[1] == []
-    assert rules.join(left, WHOLE, "", 0) == [Joined(WHOLE)], "it can come back"
+    left = lra.apply(rules.leave(lra, 0))
+    assert play(left.apply([OutcomeRequested(CANCEL)]))[1] == []
+    assert rules.join(left, WHOLE, "", 0) == [ParticipantJoined(WHOLE)], "it can come back"
 
 
 def _status(call: Callable[[], object]) -> int:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(LRARequestError) as refused:
         call()
     return refused.value.status
 
 
 def test_the_earlier_of_two_limits_counts_and_renewing_only_extends() -> None:
-    lra = LongRunningAction().after([Began("id", due_ms=100)])
-    assert lra.after(rules.join(lra, WHOLE, "", 50)).due_ms == 50
-    assert lra.after(rules.join(lra, WHOLE, "", 200)).due_ms == 100
-    assert lra.after(rules.renew(lra, 200)).due_ms == 200
-    assert lra.after(rules.renew(lra, 50)).due_ms == 100
-    assert lra.after(rules.renew(lra, 0)).due_ms == 0
+    lra = LongRunningAction().apply([LRAStarted("id", due_ms=100)])
+    assert lra.apply(rules.join(lra, WHOLE, "", 50)).due_ms == 50
+    assert lra.apply(rules.join(lra, WHOLE, "", 200)).due_ms == 100
+    assert lra.apply(rules.renew(lra, 200)).due_ms == 200
+    assert lra.apply(rules.renew(lra, 50)).due_ms == 100
+    assert lra.apply(rules.renew(lra, 0)).due_ms == 0
 
 
-ALLOWED = Allowed(["http://orders:8080/api", "https://stock.example/"])
+ALLOWED = CallbackAllowlist(["http://orders:8080/api", "https://stock.example/"])
 
 
 @pytest.mark.parametrize(
@@ -253,14 +292,14 @@ ALLOWED = Allowed(["http://orders:8080/api", "https://stock.example/"])
     ],
 )  # fmt: skip
 def test_only_allowed_addresses_are_called(url: str, *, may: bool) -> None:
-    assert (ALLOWED.why_not(url) == "") is may
+    assert (ALLOWED.rejection_reason(url) == "") is may
 
 
 def test_loopback_callbacks_can_be_forbidden_except_for_listed_prefixes() -> None:
-    allowed = Allowed(["http://127.0.0.1:8080/"], loopback=False)
-    assert not allowed.why_not("http://127.0.0.1:8080/undo")
+    allowed = CallbackAllowlist(["http://127.0.0.1:8080/"], loopback=False)
+    assert not allowed.rejection_reason("http://127.0.0.1:8080/undo")
     for host in ("127.0.0.1:8081", "localhost:8080", "[::1]:8080", "127.1:8080", "0.0.0.0:8080"):
-        assert "lra_callbacks" in allowed.why_not(f"http://{host}/undo")
+        assert "lra_callbacks" in allowed.rejection_reason(f"http://{host}/undo")
 
 
 @pytest.mark.parametrize(
@@ -268,49 +307,51 @@ def test_loopback_callbacks_can_be_forbidden_except_for_listed_prefixes() -> Non
     [("a b", "a%20b"), ("#7", "%237"), ("100%", "100%25"), ("%41", "%41"), ("<7>", "%3C7%3E")],
 )
 def test_link_queries_are_percent_encoded(value: str, encoded: str) -> None:
-    links = read_links(f"<http://a/u?v={value}&w=x://y>; rel=compensate,<http://a/d>; rel=complete")
+    links = parse_links(
+        f"<http://a/u?v={value}&w=x://y>; rel=compensate,<http://a/d>; rel=complete"
+    )
     assert links == Links("http://a/d", f"http://a/u?v={encoded}&w=x://y")
 
 
 def test_link_stored_without_encoding_identifies_the_same_participant() -> None:
     lra = action(Links(compensate="http://a/u?v=a|b"))
-    assert rules.number_of(lra, read_links("<http://a/u?v=a|b>; rel=compensate")) == 0
+    assert rules.find_participant(lra, parse_links("<http://a/u?v=a|b>; rel=compensate")) == 0
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_tally_agrees_with_participants_in_random_histories(seed: int) -> None:
     chance = random.Random(seed)
-    lra = action(WHOLE, BELOW, LISTENER, parent="outer").after([Joined(nested="inner")])
+    lra = action(WHOLE, BELOW, LISTENER, parent="outer").apply([ParticipantJoined(nested="inner")])
     for _ in range(40):
         number = chance.randrange(4)
         events = [
-            Answered(number, chance.choice(list(S))), Answered(number, S.COMPLETED),
-            Forgotten(number), Notified(number), Moved(number, chance.choice([WHOLE, BELOW])),
-            Told(CLOSE), Told(chance.choice(list(Way)), settled=True), Left(number),
+            ParticipantResponded(number, chance.choice(list(S))), ParticipantResponded(number, S.COMPLETED),
+            ForgetDelivered(number), AfterDelivered(number), ParticipantMoved(number, chance.choice([WHOLE, BELOW])),
+            OutcomeRequested(CLOSE), OutcomeRequested(chance.choice(list(LRAOutcome)), settled=True), ParticipantLeft(number),
         ]  # fmt: skip
-        lra = lra.after(chance.choices(events, [4, 8, 3, 3, 2, 3, 1, 1]))
-        assert lra.has_tasks == any(map(lra.task_of, range(4)))
+        lra = lra.apply(chance.choices(events, [4, 8, 3, 3, 2, 3, 1, 1]))
+        assert lra.has_pending_callbacks == any(map(lra.next_callback, range(4)))
         members = [(n, p) for n, p in enumerate(lra.participants) if not p.has_left]
         assert lra.is_ending == bool(lra.way and not all(p.has_ended(lra.way) for _, p in members))
         same = (n for n, p in members if not p.nested and p.links.compensate == WHOLE.compensate)
-        assert rules.number_of(lra, WHOLE) == next(same, None)
+        assert rules.find_participant(lra, WHOLE) == next(same, None)
 
 
 def test_skip_ends_the_action_unless_another_failure_is_unseen() -> None:
-    lra = action(WHOLE, BELOW).after([Told(CANCEL)])
-    one = lra.after(rules.skip(lra, 0, "ann", "gone"))
-    assert one.is_ending and one.task_of(0) is None
-    both = one.after(rules.skip(one, 1, "ann", "gone"))
-    assert (both.status, both.is_over) == ("FailedToCancel", True)
-    failed = lra.after([Answered(1, S.FAILED_TO_COMPENSATE)])
-    assert not failed.after(rules.skip(failed, 0, "ann", "gone")).is_over
-    listening = action(LISTENER).after([Told(CLOSE)])
-    ended = listening.after(rules.skip(listening, 0, "ann", "gone"))
-    assert (ended.status, ended.is_over) == ("Closed", True)
+    lra = action(WHOLE, BELOW).apply([OutcomeRequested(CANCEL)])
+    one = lra.apply(rules.skip(lra, 0, "ann", "gone"))
+    assert one.is_ending and one.next_callback(0) is None
+    both = one.apply(rules.skip(one, 1, "ann", "gone"))
+    assert (both.status, both.is_finished) == ("FailedToCancel", True)
+    failed = lra.apply([ParticipantResponded(1, S.FAILED_TO_COMPENSATE)])
+    assert not failed.apply(rules.skip(failed, 0, "ann", "gone")).is_finished
+    listening = action(LISTENER).apply([OutcomeRequested(CLOSE)])
+    ended = listening.apply(rules.skip(listening, 0, "ann", "gone"))
+    assert (ended.status, ended.is_finished) == ("Closed", True)
     assert _status(lambda: rules.skip(action(WHOLE), 0, "ann", "gone")) == 412
 
 
 def test_a_prefix_that_cannot_be_meant_is_refused() -> None:
     for prefix in ("orders:8080", "http://", "*"):
         with pytest.raises(ConfigurationError, match="lra_callbacks has"):
-            Allowed([prefix])
+            CallbackAllowlist([prefix])

@@ -15,10 +15,10 @@ import pytest
 
 from syncpoint import HeuristicOutcome, LogUnavailable, OutcomeUnknown, TransactionAborted
 from syncpoint.coordinator.engine import measures
-from syncpoint.coordinator.engine.measures import BOUNDS, Measures
+from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS, CoordinatorStats
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.model import ABORT, Ending, EndingKind, Outcome, id_floor
+from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind, Outcome, id_floor
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.testing import assert_atomic, crash_at, unreachable
 from tests.support.witness import WitnessedShop
@@ -33,7 +33,7 @@ def shop() -> WitnessedShop:
     return WitnessedShop()
 
 
-def phases(measured: Measures) -> dict[str, int]:
+def phases(measured: CoordinatorStats) -> dict[str, int]:
     return {str(phase): times.count for phase, times in measured.phases.items()}
 
 
@@ -46,15 +46,15 @@ async def test_a_commit_is_counted_and_its_phases_are_timed(shop: WitnessedShop)
         "active": 1, "preparing": 1, "commit proposed": 1, "committing": 1,
     }  # fmt: skip
     work = measured.phases[Phase.ACTIVE]
-    assert work.seconds >= 0.02 and not any(work.counts[: BOUNDS.index(0.01) + 1])
+    assert work.seconds >= 0.02 and not any(work.counts[: BUCKET_BOUNDS.index(0.01) + 1])
     assert measured.log["decide"].count == 1
 
 
 async def test_a_question_that_is_cancelled_before_it_began_leaves_nothing_behind() -> None:
     log = MemoryLog()
     identity = await log.open()
-    measured = Measures()
-    log.watch = measured.time
+    measured = CoordinatorStats()
+    log.watch = measured.time_log_request
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         asked = asyncio.ensure_future(log.propose(Proposal(id_floor(identity.created_ms), ABORT)))
@@ -107,25 +107,25 @@ async def test_what_is_left_at_closing_counts_as_far_as_it_is_known(
         with pytest.raises(OutcomeUnknown):
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(silent, one_phase=True)
-        assert not bench.engine.measures.ended
-    assert bench.engine.measures.ended == {Outcome.COMMITTED: 1, Outcome.UNKNOWN: 1}
+        assert not bench.engine.stats.ended
+    assert bench.engine.stats.ended == {Outcome.COMMITTED: 1, Outcome.UNKNOWN: 1}
 
 
 async def test_a_branch_that_contradicts_is_counted(shop: WitnessedShop) -> None:
-    shop.ledger.ending = Ending(EndingKind.HEURISTIC_ROLLBACK, "by hand")
+    shop.ledger.ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "by hand")
     async with shop.coordinator:
         with pytest.raises(HeuristicOutcome):
             await shop.sell()
     counted = shop.coordinator.measures.heuristics
-    assert counted == {("ledger", EndingKind.HEURISTIC_ROLLBACK): 1}
+    assert counted == {("ledger", BranchOutcomeKind.HEURISTIC_ROLLBACK): 1}
 
 
 async def test_a_log_that_does_not_answer_is_counted_and_not_timed() -> None:
     log = MemoryLog()
     identity = await log.open()
     ticks = iter(range(100))
-    measured = Measures(clock=lambda: next(ticks))
-    log.watch = measured.time
+    measured = CoordinatorStats(clock=lambda: next(ticks))
+    log.watch = measured.time_log_request
     proposal = Proposal(id_floor(identity.created_ms), ABORT)
     await log.close()
     with pytest.raises(LogUnavailable):

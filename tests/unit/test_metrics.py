@@ -11,8 +11,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.log.base import Incident
-from syncpoint.coordinator.metrics import FAMILIES, Metrics, State
-from syncpoint.coordinator.model import EndingKind
+from syncpoint.coordinator.metrics import FAMILIES, Metrics, MetricsSnapshot
+from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.testing import crash_at, unreachable
 from tests.support.witness import WitnessedShop
 
@@ -41,7 +41,7 @@ def test_the_page_lists_every_metric_with_its_type_and_labels(shop: WitnessedSho
     }
     there = {}
     for family in FAMILIES:
-        metric = family.metric(State.of(shop.coordinator))
+        metric = family.collect(MetricsSnapshot.capture(shop.coordinator))
         suffix = "_total" if metric.type == "counter" else ""
         there[metric.name + suffix] = metric.type, family.labels
     assert page == there
@@ -90,7 +90,7 @@ async def test_what_waits_for_a_person(shop: WitnessedShop) -> None:
     async with shop.coordinator:
         log = shop.coordinator.engine().log
         await log.report(Incident("a", "stock", None, "old", 1))
-        await log.report(Incident("b", "stock", EndingKind.HEURISTIC_COMMIT, "by hand", 2))
+        await log.report(Incident("b", "stock", BranchOutcomeKind.HEURISTIC_COMMIT, "by hand", 2))
         await log.report(Incident("c", "stock", None, "old", 3))
         await shop.coordinator.recover()
         seen = scrape(shop.coordinator)

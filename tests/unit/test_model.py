@@ -21,10 +21,10 @@ from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Claim,
     Decision,
-    Ending,
-    EndingKind,
     LogId,
     MemberId,
     Outcome,
@@ -167,7 +167,7 @@ def test_claims_have_an_order() -> None:
 
 def test_the_shared_values() -> None:
     assert Decision(Verdict.ABORT) == ABORT
-    assert Ending(EndingKind.FINISHED) == FINISHED
+    assert BranchOutcome(BranchOutcomeKind.FINISHED) == FINISHED
 
 
 def test_errors_say_what_to_do_next() -> None:
@@ -181,7 +181,7 @@ def test_errors_say_what_to_do_next() -> None:
 
 
 def test_a_heuristic_outcome_shows_the_evidence() -> None:
-    ending = Ending(EndingKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
+    ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
     error = HeuristicOutcome(
         transaction_id=ID,
         outcome=Outcome.COMMITTED,

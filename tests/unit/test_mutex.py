@@ -19,30 +19,30 @@ async def test_one_holder_at_a_time_first_come_first_served() -> None:
 
     await asyncio.gather(*(hold(number) for number in range(5)))
     assert order == [0, 1, 2, 3, 4]
-    assert mutex.take(), "it is free again"
-    assert not mutex.take()
+    assert mutex.try_acquire(), "it is free again"
+    assert not mutex.try_acquire()
 
 
 async def test_who_is_cancelled_while_waiting_is_passed_over() -> None:
     mutex = Mutex()
-    assert mutex.take()
-    first, second = (asyncio.create_task(mutex.turn()) for _ in range(2))
+    assert mutex.try_acquire()
+    first, second = (asyncio.create_task(mutex.wait_acquire()) for _ in range(2))
     await asyncio.sleep(0)
     first.cancel()
     await asyncio.wait([first])
-    mutex.give()
+    mutex.release()
     await second
-    assert mutex.is_taken
+    assert mutex.is_locked
 
 
 async def test_who_is_cancelled_in_the_moment_of_its_turn_hands_it_on() -> None:
     mutex = Mutex()
-    assert mutex.take()
-    first, second = (asyncio.create_task(mutex.turn()) for _ in range(2))
+    assert mutex.try_acquire()
+    first, second = (asyncio.create_task(mutex.wait_acquire()) for _ in range(2))
     await asyncio.sleep(0)
-    mutex.give()
+    mutex.release()
     first.cancel()
     await second
-    assert first.cancelled() and mutex.is_taken
-    mutex.give()
-    assert not mutex.is_taken
+    assert first.cancelled() and mutex.is_locked
+    mutex.release()
+    assert not mutex.is_locked

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from syncpoint.participants.postgres.neighbours import Neighbours
+from syncpoint.participants.postgres.neighbours import ColocatedDatabases
 
 
 def test_those_of_one_server_are_neighbours_and_copies_of_it_are_not() -> None:
     servers = {"a": (7, 1), "b": (7, 1), "copy": (7, 2), "late": (7, 3)}
-    found = {name: Neighbours(size) for size, name in enumerate(servers)}
+    found = {name: ColocatedDatabases(size) for size, name in enumerate(servers)}
     for name, each in found.items():
-        each.meet([other for other in found.values() if other is not each])
+        each.set_candidates([other for other in found.values() if other is not each])
         if name != "late":
-            each.opened(lambda name=name: servers[name])
+            each.register(lambda name=name: servers[name])
 
     def beside(name: str) -> list[int]:
-        return sorted(each.pool_size for each in found[name].all)
+        return sorted(each.pool_size for each in found[name].group)
 
     assert [beside(name) for name in found] == [[0, 1], [0, 1], [2], [3]]
     servers |= {"a": (7, 3), "b": (7, 3)}  # it was started anew
-    found["late"].opened(lambda: servers["late"])
+    found["late"].register(lambda: servers["late"])
     assert [beside(name) for name in found] == [[0, 1, 3], [0, 1, 3], [2], [0, 1, 3]]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, TransactionError
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 
 
@@ -26,7 +26,7 @@ class Watched(Memory):
 class Wrong(Memory):
     """Cannot be opened."""
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         raise ConfigurationError("its settings are wrong")
 
 

@@ -12,9 +12,9 @@ from contextvars import ContextVar
 import pytest
 
 from syncpoint import (
-    AnotherRequest,
     ConfigurationError,
     Coordinator,
+    IdempotencyKeyConflict,
     PayloadCodecError,
     Sagas,
     Settings,
@@ -22,8 +22,8 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.transaction.asked import split
-from syncpoint.saga.forgetting import keep
+from syncpoint.coordinator.transaction.asked import split_attachment
+from syncpoint.saga.forgetting import build_tombstone
 from syncpoint.testing import check_replay
 from tests.support.encryption import EXAMPLE, NEW_KEY, OLD_KEY, WRONG_KEY, aes_codec
 
@@ -123,13 +123,13 @@ async def test_log_holds_plain_text_only_without_codec(tmp_path, encrypted):
     async with clinic.coordinator:
         for _ in range(2):
             assert await clinic.admit("a1", patient="private Bo") == "private bed of private Bo"
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await clinic.admit("a1", patient="private Cy")
         await clinic.sagas.send("a1", "consent", "private yes")
         assert "private Bo" in await clinic.sagas.handle("a1").result()
     assert clinic.calls == ["examine", "admit", "examine"]
     values = stored_values(tmp_path)
-    fingerprints = [split(value)[1] for value in values if isinstance(value, bytes)]
+    fingerprints = [split_attachment(value)[1] for value in values if isinstance(value, bytes)]
     assert ("private" in repr(values)) is not encrypted
     assert ("private" in repr(fingerprints)) is not encrypted
 
@@ -192,7 +192,10 @@ async def test_saga_forgotten_without_key_keeps_its_state_and_digest(tmp_path):
     await clinic.start()
     await clinic.finish()
     async with Clinic(tmp_path).coordinator as keyless:
-        assert await keyless.engine().log.forget_sagas(9, ended_before_ms=2**60, keep=keep) == 1
+        assert (
+            await keyless.engine().log.forget_sagas(9, ended_before_ms=2**60, keep=build_tombstone)
+            == 1
+        )
     async with clinic.coordinator:
         with pytest.raises(TransactionError, match="give a new saga a new id"):
             await clinic.treat.with_id("t1").start("private Bo")

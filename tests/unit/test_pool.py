@@ -12,7 +12,7 @@ import pytest
 from syncpoint.participants.postgres import pool as module
 from syncpoint.participants.postgres import room
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.pool import IDLE_SECONDS, Pool
+from syncpoint.participants.postgres.pool import DEFAULT_IDLE_TIMEOUT, PostgresPool
 from tests.support.virtual import virtual
 
 FOR_EVER = 1e6
@@ -73,7 +73,7 @@ async def settled(condition: Callable[[], bool], seconds: float) -> bool:
 
 @virtual
 async def test_closing_refuses_who_waits_and_who_comes_later() -> None:
-    pool = Pool(Server(9).open, size=1)
+    pool = PostgresPool(Server(9).open, size=1)
     assert await pool.acquire(FOR_EVER)
     waiting = asyncio.create_task(pool.acquire(FOR_EVER))
     await asyncio.sleep(0)
@@ -85,7 +85,7 @@ async def test_closing_refuses_who_waits_and_who_comes_later() -> None:
 
 @virtual
 async def test_closing_refuses_who_waits_for_an_answer_of_the_server() -> None:
-    pool = Pool(Server(0, queues=True).open, size=1)
+    pool = PostgresPool(Server(0, queues=True).open, size=1)
     waiting = asyncio.create_task(pool.acquire(FOR_EVER))
     await asyncio.sleep(1.0)
     pool.close()
@@ -106,7 +106,7 @@ async def test_closed_it_has_nothing_left_on_the_loop() -> None:
             await asyncio.sleep(0)  # as one that takes its socket off the loop
             half_open.pop()
 
-    pool = Pool(open_slowly, size=3)
+    pool = PostgresPool(open_slowly, size=3)
     given_up, waiting = (
         asyncio.create_task(pool.acquire(until)) for until in (now() + 1, FOR_EVER)
     )
@@ -122,22 +122,22 @@ async def test_closed_it_has_nothing_left_on_the_loop() -> None:
 
 @virtual
 async def test_a_server_without_room_lowers_what_is_asked_of_it() -> None:
-    pool = Pool(Server(3).open, size=8)
-    assert pool.room.at_once == 8
+    pool = PostgresPool(Server(3).open, size=8)
+    assert pool.capacity.limit == 8
     tried: Any = (pool.acquire(FOR_EVER) for _ in range(5))
     got = await asyncio.gather(*tried, return_exceptions=True)
     assert [isinstance(each, psycopg.Error) for each in got] == [False] * 3 + [True] * 2
-    assert pool.room.at_once == 3
-    await asyncio.sleep(room.ONE_MORE_SECONDS * 2)
-    assert pool.room.at_once == 5
-    await asyncio.sleep(room.ONE_MORE_SECONDS * 100)
-    assert pool.room.at_once == 8
+    assert pool.capacity.limit == 3
+    await asyncio.sleep(room.GROWTH_INTERVAL * 2)
+    assert pool.capacity.limit == 5
+    await asyncio.sleep(room.GROWTH_INTERVAL * 100)
+    assert pool.capacity.limit == 8
 
 
 @virtual
 async def test_who_opens_a_connection_takes_one_that_comes_free_meanwhile() -> None:
     server = Server(1, queues=True)
-    pool = Pool(server.open, size=8)
+    pool = PostgresPool(server.open, size=8)
     first = await pool.acquire(FOR_EVER)
     waiting = asyncio.create_task(pool.acquire(FOR_EVER))
     await asyncio.sleep(1.0)
@@ -149,7 +149,7 @@ async def test_who_opens_a_connection_takes_one_that_comes_free_meanwhile() -> N
 @virtual
 async def test_one_that_comes_in_the_moment_of_a_cancellation_is_not_lost() -> None:
     server = Server(1, queues=True)
-    pool = Pool(server.open, size=2)
+    pool = PostgresPool(server.open, size=2)
     first = await pool.acquire(FOR_EVER)
     waiting = asyncio.create_task(pool.acquire(FOR_EVER))
     await asyncio.sleep(1.0)
@@ -162,31 +162,31 @@ async def test_one_that_comes_in_the_moment_of_a_cancellation_is_not_lost() -> N
 @virtual
 async def test_connections_that_nobody_needs_are_closed() -> None:
     server = Server(9)
-    pool = Pool(server.open, size=3)
+    pool = PostgresPool(server.open, size=3)
     for each in [await pool.acquire(FOR_EVER) for _ in range(3)]:
         pool.release(each)
     for _ in range(100):  # one is in use all the time
-        await asyncio.sleep(IDLE_SECONDS / 50)
+        await asyncio.sleep(DEFAULT_IDLE_TIMEOUT / 50)
         pool.release(await pool.acquire(FOR_EVER))
     assert server.used == 1
-    assert await settled(lambda: server.used == 0, IDLE_SECONDS + 1)
+    assert await settled(lambda: server.used == 0, DEFAULT_IDLE_TIMEOUT + 1)
     assert await pool.acquire(FOR_EVER)
 
 
 @virtual
 async def test_one_that_ends_branches_behind_a_pooler_stays_open() -> None:
     server = Server(9)
-    pool = Pool(server.open, size=3, kept=1)
+    pool = PostgresPool(server.open, size=3, min_idle=1)
     for each in [await pool.acquire(FOR_EVER) for _ in range(3)]:
         pool.release(each)
-    await asyncio.sleep(IDLE_SECONDS * 3)
+    await asyncio.sleep(DEFAULT_IDLE_TIMEOUT * 3)
     assert server.used == 1 and pool.acquire_idle() is not None
 
 
 @virtual
 async def test_who_comes_after_an_outage_asks_the_server_anew() -> None:
     server = Server(9, seconds=100)  # what is sent to it now is lost
-    pool = Pool(server.open, size=8)
+    pool = PostgresPool(server.open, size=8)
     for _ in range(2):
         with pytest.raises(TimeoutError):
             await pool.acquire(now() + 1.0)
@@ -197,9 +197,9 @@ async def test_who_comes_after_an_outage_asks_the_server_anew() -> None:
 @virtual
 async def test_those_of_a_pooler_are_given_back_soon() -> None:
     server = Server(4, queues=True)
-    mine, others = Pool(server.open, size=8), Pool(server.open, size=8)
+    mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
     for pool in (mine, others):
-        pool.lend()
+        pool.enable_pooler_mode()
     for each in [await mine.acquire(FOR_EVER) for _ in range(4)]:
         mine.release(each)
     assert await others.acquire(now() + 2.0), "though the first pool has them all, idle"
@@ -208,9 +208,9 @@ async def test_those_of_a_pooler_are_given_back_soon() -> None:
 @virtual
 async def test_a_busy_process_shares_the_connections_of_a_pooler() -> None:
     server = Server(4, queues=True)
-    mine, others = Pool(server.open, size=8), Pool(server.open, size=8)
+    mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
     for pool in (mine, others):
-        pool.lend()
+        pool.enable_pooler_mode()
 
     async def work() -> None:
         while True:
@@ -228,19 +228,19 @@ async def test_a_busy_process_shares_the_connections_of_a_pooler() -> None:
 @virtual
 async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
     server = Server(3, queues=True)
-    pool = Pool(server.open, size=20)
-    pool.lend()
-    assert pool.room.at_once == room.FIRST_OF_POOLER
+    pool = PostgresPool(server.open, size=20)
+    pool.enable_pooler_mode()
+    assert pool.capacity.limit == room.INITIAL_POOLER_LIMIT
     waiting = [asyncio.create_task(pool.acquire(FOR_EVER)) for _ in range(5)]
     await asyncio.sleep(1.0)
-    assert sum(each.done() for each in waiting) == 3 == pool.room.at_once
+    assert sum(each.done() for each in waiting) == 3 == pool.capacity.limit
     pool.close()
     await asyncio.wait(waiting)
 
 
 @virtual
 async def test_behind_a_pooler_with_room_as_many_work_as_the_pool_has() -> None:
-    pool = Pool(Server(99).open, size=20)
-    pool.lend()
-    await asyncio.sleep(room.ONE_MORE_AT_FIRST * 12)
-    assert pool.room.at_once == 20
+    pool = PostgresPool(Server(99).open, size=20)
+    pool.enable_pooler_mode()
+    await asyncio.sleep(room.INITIAL_GROWTH_INTERVAL * 12)
+    assert pool.capacity.limit == 20

@@ -10,7 +10,7 @@ import pytest
 from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres import programs
-from syncpoint.participants.postgres.programs import find_programs, major_of
+from syncpoint.participants.postgres.programs import find_binaries, read_major_version
 from tests.support.channel import add
 
 
@@ -19,13 +19,13 @@ def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No installation, an empty cache, and a channel that has PostgreSQL 17 alone."""
     add(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
     monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
-    monkeypatch.setattr(downloads, "PAUSES", (0.0, 0.0, 0.0))
-    monkeypatch.setattr(programs, "_PACKAGED", tmp_path / "packaged")
-    monkeypatch.setattr(programs, "_CACHE_OF_ROOT", tmp_path / "cache of root")
+    monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(programs, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
+    monkeypatch.setattr(programs, "_ROOT_CACHE_DIR", tmp_path / "cache of root")
     monkeypatch.setattr(programs, "server_user", lambda: None)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
-    for major in range(programs.OLDEST, programs.NEWEST + 1):
+    for major in range(programs.OLDEST_MAJOR, programs.NEWEST_MAJOR + 1):
         monkeypatch.delenv(f"SYNCPOINT_POSTGRESQL_{major}", raising=False)
 
 
@@ -43,17 +43,17 @@ def package(folder: Path, major: int) -> Path:
 
 
 def test_they_are_installed_into_the_cache(tmp_path: Path) -> None:
-    found = find_programs(17)
+    found = find_binaries(17)
     assert found == tmp_path / "cache" / "syncpoint" / "postgresql-17" / "bin"
-    assert major_of(found) == 17
+    assert read_major_version(found) == 17
 
 
 def test_a_folder_may_be_named_instead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SYNCPOINT_POSTGRESQL_17", str(tmp_path))
     with pytest.raises(ConfigurationError, match=r"SYNCPOINT_POSTGRESQL_17 is .* no program"):
-        find_programs(17)
+        find_binaries(17)
     monkeypatch.setenv("SYNCPOINT_POSTGRESQL_17", str(package(tmp_path, 17)))
-    assert find_programs(17) == tmp_path / "packaged" / "17" / "bin"
+    assert find_binaries(17) == tmp_path / "packaged" / "17" / "bin"
 
 
 def test_what_the_machine_has_serves_where_nothing_can_be_downloaded(
@@ -61,18 +61,18 @@ def test_what_the_machine_has_serves_where_nothing_can_be_downloaded(
 ) -> None:
     for major in (9, 14, 15):
         package(tmp_path, major)
-    assert major_of(find_programs()) == 15
+    assert read_major_version(find_binaries()) == 15
     assert "using the PostgreSQL of" in capsys.readouterr().err
     # Whoever asks for a version gets no other.
-    assert major_of(find_programs(14)) == 14
+    assert read_major_version(find_binaries(14)) == 14
     with pytest.raises(ConfigurationError, match=r"no PostgreSQL 16 can be had here: .*_16$"):
-        find_programs(16)
+        find_binaries(16)
 
 
 def test_one_that_is_too_old_does_not_serve(tmp_path: Path) -> None:
     package(tmp_path, 12)
     with pytest.raises(ConfigurationError, match=r"no PostgreSQL 18 .* SYNCPOINT_POSTGRESQL_18$"):
-        find_programs()
+        find_binaries()
 
 
 def test_a_server_that_may_not_enter_the_cache_gets_another(
@@ -80,20 +80,20 @@ def test_a_server_that_may_not_enter_the_cache_gets_another(
 ) -> None:
     """Root's own is closed to the user whom the server runs as."""
     monkeypatch.setattr(programs, "server_user", lambda: 65534)
-    monkeypatch.setattr(programs, "anyone_can_reach", lambda path: "cache of root" in str(path))
-    assert find_programs(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"
+    monkeypatch.setattr(programs, "is_world_accessible", lambda path: "cache of root" in str(path))
+    assert find_binaries(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"
 
 
 def test_who_may_enter_is_read_from_the_permissions(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     (closed / "open").mkdir()
-    assert not programs.anyone_can_reach(closed / "open")
-    assert programs.anyone_can_reach(Path(os.sep))
+    assert not programs.is_world_accessible(closed / "open")
+    assert programs.is_world_accessible(Path(os.sep))
 
 
 def test_programs_that_do_not_run_are_named(tmp_path: Path) -> None:
     folder = package(tmp_path, 15)
     (folder / "postgres").write_text("#!/bin/sh\necho no library >&2\nexit 127\n")
     with pytest.raises(ConfigurationError, match=r"bin/postgres does not run: no library"):
-        major_of(folder)
+        read_major_version(folder)

@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.sweep import Case
+from syncpoint.coordinator.engine.sweep import RecoveryCase
 from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.log.base import Record
+from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
@@ -22,7 +22,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
     Xid,
 )
-from syncpoint.coordinator.participant import Send
+from syncpoint.coordinator.participant import SendRequest
 from tests.support.told import Records
 from tests.unit.scripted import PREPARED, QUICK, Bench, Scripted, SlowLog, engine_with, until
 
@@ -37,7 +37,7 @@ class PromptScripted(Scripted):
         self.verbs = verbs
         self.answers: dict[str, Callable[[object], None]] = {}
 
-    def _send(self, verb: str) -> Send | None:
+    def _send(self, verb: str) -> SendRequest | None:
         if verb not in self.verbs:
             return None
 
@@ -47,10 +47,10 @@ class PromptScripted(Scripted):
 
         return send
 
-    def prepare_at_once(self, xid: Xid) -> Send | None:
+    def prepare_at_once(self, xid: Xid) -> SendRequest | None:
         return self._send("prepare")
 
-    def commit_at_once(self, branch: Branch) -> Send | None:
+    def commit_at_once(self, branch: Branch) -> SendRequest | None:
         return self._send("commit")
 
 
@@ -68,7 +68,7 @@ async def test_votes_and_commits_without_a_task() -> None:
             await until(lambda verb=verb: verb in a.answers and verb in b.answers)
             (driver,) = bench.engine.drivers.values()
             await until(lambda driver=driver: not driver._tasks)
-            assert driver._sent == 2
+            assert driver._fast_path_pending == 2
             for each in (a, b):
                 each.answers[verb](answer)
         await running
@@ -108,7 +108,7 @@ async def test_an_answer_after_the_rollback(
             await run(bench, a, b)
         assert b.calls == ["prepare at once", "rollback"]
         (driver,) = bench.engine.drivers.values()
-        assert driver.over
+        assert driver.is_done
         b.answers["prepare"](late)
         await until(lambda: not bench.engine.drivers)
         again = ["rollback"] if late is PREPARED else []  # it stands on the server now
@@ -175,7 +175,7 @@ class Raising(PromptScripted):
         super().__init__(name, *verbs)
         self.sends = sends
 
-    def _send(self, verb: str) -> Send | None:
+    def _send(self, verb: str) -> SendRequest | None:
         if verb not in self.verbs:
             return None
         if not self.sends:
@@ -229,17 +229,19 @@ async def test_recovery_ends_when_the_last_answer_comes_behind_what_was_given_up
     a, b = PromptScripted("a", "commit"), Scripted("b")
     b.failures["commit"] = 1
     async with engine_with(a, b) as bench:
-        engine, name = bench.engine, bench.engine.draw()
+        engine, name = bench.engine, bench.engine.generate_id()
         branches = tuple(
             Branch(
                 Xid(engine.identity.id, engine.member, name, BranchId(each.name * 16)), each.name
             )
             for each in (a, b)
         )
-        record = Record(name, Decision(Verdict.COMMIT, branches))
-        recovery = asyncio.create_task(engine.recover(Case(name, branches, record), seconds=60))
+        record = DecisionRecord(name, Decision(Verdict.COMMIT, branches))
+        recovery = asyncio.create_task(
+            engine.recover(RecoveryCase(name, branches, record), seconds=60)
+        )
         await until(lambda: "commit" in a.answers and not engine.drivers[name]._tasks)
-        assert engine.drivers[name].left
+        assert engine.drivers[name].abandoned_reasons
         a.answers["commit"](FINISHED)
         driver = await asyncio.wait_for(recovery, 5)
-        assert driver.over and not engine.drivers
+        assert driver.is_done and not engine.drivers

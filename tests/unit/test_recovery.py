@@ -10,31 +10,31 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.engine.engine import Engine, draw_member_id, now_ms
-from syncpoint.coordinator.engine.recovery import Recovery, read_one
-from syncpoint.coordinator.engine.sweep import Case
+from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id, now_ms
+from syncpoint.coordinator.engine.recovery import RecoveryLoop, read_record
+from syncpoint.coordinator.engine.sweep import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
+    CompletionMark,
+    DecisionRecord,
     LogIdentity,
-    Mark,
     Proposal,
-    Reading,
-    Record,
+    ReadResult,
     RecordUnreadable,
-    Resource,
-    every_record,
+    RegisteredResource,
+    scan_all_records,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
-from syncpoint.coordinator.members.base import Beat, InFlight
+from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Decision,
-    Ending,
-    EndingKind,
     LogId,
     MemberId,
     TransactionId,
@@ -70,7 +70,9 @@ async def record(bench: Bench, transaction: TransactionId, *branches: Branch) ->
     await bench.log.propose(Proposal(transaction, decision))
 
 
-async def settle(bench: Bench, participant: Scripted, transaction: TransactionId) -> Record | None:
+async def settle(
+    bench: Bench, participant: Scripted, transaction: TransactionId
+) -> DecisionRecord | None:
     return (await bench.log.read(transaction)).record
 
 
@@ -80,7 +82,7 @@ async def test_what_a_dead_member_left_undecided_is_aborted_at_first_sight() -> 
         transaction = drawn()
         leave_prepared(bench, a, transaction)
         leave_prepared(bench, b, transaction)
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert (round_.aborted, round_.committed, round_.clean) == (1, 0, True)
         assert not a.prepared and not b.prepared
         standing = await settle(bench, a, transaction)
@@ -94,7 +96,7 @@ async def test_a_recorded_commit_is_finished_and_its_unnamed_branch_rolled_back(
         named = leave_prepared(bench, a, transaction)
         leave_prepared(bench, b, transaction)
         await record(bench, transaction, named)
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert (round_.committed, round_.clean) == (1, True)
         assert a.calls == ["recover", "commit"] and b.calls == ["recover", "rollback"]
 
@@ -104,15 +106,15 @@ async def test_a_branch_of_a_living_member_waits_for_its_published_deadline() ->
     async with engine_with(a) as bench:
         transaction = drawn()
         leave_prepared(bench, a, transaction, OTHER)
-        flights = [InFlight(transaction, 0.05, "preparing")]
-        bench.other_member_beats(OTHER, Beat(now_ms(), 1, flights))
-        recovery = Recovery(bench.engine, {})
+        flights = [InFlightTransaction(transaction, 0.05, "preparing")]
+        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1, flights))
+        recovery = RecoveryLoop(bench.engine, {})
         for _ in range(3):
-            round_ = await recovery.round()
+            round_ = await recovery.sweep()
             assert round_.in_doubt == {transaction} and not round_.cases
         async with asyncio.timeout(5):
             while a.prepared:
-                await recovery.round()
+                await recovery.sweep()
         assert a.calls[-1] == "rollback"
 
 
@@ -120,13 +122,13 @@ async def test_an_orphan_of_a_member_that_beats_without_it_is_ended() -> None:
     a = Scripted("a")
     async with engine_with(a) as bench:
         leave_prepared(bench, a, drawn(), OTHER)
-        bench.other_member_beats(OTHER, Beat(now_ms(), 1))
-        recovery = Recovery(bench.engine, {})
+        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
+        recovery = RecoveryLoop(bench.engine, {})
         for count in (1, 2, 3):
-            bench.other_member_beats(OTHER, Beat(now_ms(), count))
-            assert not (await recovery.round()).cases
-        bench.other_member_beats(OTHER, Beat(now_ms(), 4))
-        assert (await recovery.round()).aborted == 1
+            bench.other_member_beats(OTHER, Heartbeat(now_ms(), count))
+            assert not (await recovery.sweep()).cases
+        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 4))
+        assert (await recovery.sweep()).aborted == 1
 
 
 async def test_what_this_process_drives_is_left_alone() -> None:
@@ -135,9 +137,9 @@ async def test_what_this_process_drives_is_left_alone() -> None:
     async with engine_with(a) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
-        recovery = Recovery(bench.engine, {})
+        recovery = RecoveryLoop(bench.engine, {})
         for _ in range(3):
-            assert not (await recovery.round()).cases
+            assert not (await recovery.sweep()).cases
         gate.set()
 
 
@@ -149,11 +151,11 @@ async def test_one_dead_participant_holds_up_nobody_else() -> None:
         both = leave_prepared(bench, a, first), leave_prepared(bench, b, first)
         await record(bench, first, *both)
         leave_prepared(bench, a, second)
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert not a.prepared and b.prepared
         assert list(round_.unreachable) == ["b"] and not round_.clean
         assert round_.in_doubt == {first}
-        await bench.engine.write_marks()
+        await bench.engine.flush_completions()
         standing = await settle(bench, a, first)
         assert standing is not None and standing.ended == {both[0].id} and not standing.finished
 
@@ -164,20 +166,20 @@ async def test_a_participant_that_is_not_here_leaves_its_commit_to_others() -> N
         transaction = drawn()
         xid = Xid(bench.engine.identity.id, DEAD, transaction, BranchId("b" * 16))
         await record(bench, transaction, leave_prepared(bench, a, transaction), Branch(xid, "gone"))
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert not a.prepared
         assert round_.in_doubt == {transaction}
 
 
 async def test_a_branch_below_the_horizon_is_quarantined_and_shown_once() -> None:
     a = Scripted("a")
-    log = MemoryLog(Register(LogIdentity(LogId("c" * 16), now_ms())))
+    log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), now_ms())))
     async with engine_with(a, log=log) as bench:
         branch = leave_prepared(bench, a, drawn(ago_ms=60_000))
-        recovery = Recovery(bench.engine, {})
-        first = await recovery.round()
+        recovery = RecoveryLoop(bench.engine, {})
+        first = await recovery.sweep()
         assert first.quarantined == 1
-        second = await recovery.round()
+        second = await recovery.sweep()
         assert (second.quarantined, second.cases) == (0, [])
         assert [i.gid for i in first.incidents] == [i.gid for i in second.incidents]
         assert list(a.prepared.values()) == [branch] and "rollback" not in a.calls
@@ -192,26 +194,28 @@ async def test_a_refused_branch_that_is_gone_at_the_second_look_is_no_incident()
             return found
 
     a = Vanishing("a")
-    log = MemoryLog(Register(LogIdentity(LogId("c" * 16), now_ms())))
+    log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), now_ms())))
     async with engine_with(a, log=log) as bench:
         leave_prepared(bench, a, drawn(ago_ms=60_000))
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert (round_.quarantined, round_.incidents) == (0, [])
 
 
 async def test_a_heuristic_branch_waits_for_a_person_and_keeps_its_record() -> None:
     a = Scripted("a")
-    a.endings["commit"] = Ending(EndingKind.HEURISTIC_ROLLBACK, "a person rolled it back")
+    a.endings["commit"] = BranchOutcome(
+        BranchOutcomeKind.HEURISTIC_ROLLBACK, "a person rolled it back"
+    )
     async with engine_with(a) as bench:
         transaction = drawn()
         branch = leave_prepared(bench, a, transaction)
         await record(bench, transaction, branch)
-        recovery = Recovery(bench.engine, {})
-        await recovery.round()
-        again = await recovery.round()
+        recovery = RecoveryLoop(bench.engine, {})
+        await recovery.sweep()
+        again = await recovery.sweep()
         assert again.cases == []
         assert [(i.participant, i.kind, i.evidence) for i in again.incidents] == [
-            ("a", EndingKind.HEURISTIC_ROLLBACK, "a person rolled it back")
+            ("a", BranchOutcomeKind.HEURISTIC_ROLLBACK, "a person rolled it back")
         ]
         a.endings["commit"] = FINISHED
         assert await bench.log.acknowledge(str(branch.xid))
@@ -224,7 +228,7 @@ async def test_a_dry_run_tells_and_changes_nothing() -> None:
     async with engine_with(a) as bench:
         transaction = drawn()
         leave_prepared(bench, a, transaction)
-        round_ = await Recovery(bench.engine, {}).round(dry_run=True)
+        round_ = await RecoveryLoop(bench.engine, {}).sweep(dry_run=True)
         assert [case.transaction for case in round_.cases] == [transaction]
         assert a.calls == ["recover"]
         assert await settle(bench, a, transaction) is None
@@ -239,7 +243,7 @@ async def test_a_silent_log_presumes_nothing() -> None:
     async with engine_with(a, log=Silent()) as bench:
         leave_prepared(bench, a, drawn())
         with pytest.raises(LogUnavailable):
-            await Recovery(bench.engine, {}).round()
+            await RecoveryLoop(bench.engine, {}).sweep()
         assert a.prepared
 
 
@@ -251,14 +255,14 @@ class Damaged(MemoryLog):
         self.damaged: set[TransactionId] = set()
         self.silent = False
 
-    async def read(self, transaction: TransactionId) -> Reading:
+    async def read(self, transaction: TransactionId) -> ReadResult:
         if self.silent:
             raise LogUnavailable("no answer")
         if transaction in self.damaged:
             raise RecordUnreadable("a record stands that cannot be read")
         return await super().read(transaction)
 
-    async def resources(self) -> Sequence[Resource]:
+    async def resources(self) -> Sequence[RegisteredResource]:
         if self.silent:
             raise LogUnavailable("no answer")
         return await super().resources()
@@ -274,30 +278,30 @@ async def test_a_finished_record_that_cannot_be_read_parks_its_own_transaction_o
         leave_prepared(bench, a, sound)
         log.damaged = {damaged}
         for _ in range(2):
-            round_ = await Recovery(bench.engine, {}).round()
+            round_ = await RecoveryLoop(bench.engine, {}).sweep()
             assert list(round_.unreadable) == [damaged] and not round_.clean
             assert list(a.prepared.values()) == [left]
         standing = await settle(bench, a, sound)
         assert standing is not None and standing.decision == ABORT
         log.silent = True
         with pytest.raises(LogUnavailable, match="no answer"):
-            await read_one(log, sound)
+            await read_record(log, sound)
         log.silent = False
 
 
 async def test_finished_records_below_the_horizon_are_forgotten_and_unfinished_kept() -> None:
     a = Scripted("a")
     hour_ago = now_ms() - 3_600_000
-    log = MemoryLog(Register(LogIdentity(LogId("c" * 16), hour_ago)))
+    log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
     async with engine_with(a, log=log) as bench:
         old, older = id_floor(hour_ago + 2000), id_floor(hour_ago + 1000)
         gone = Branch(Xid(bench.engine.identity.id, DEAD, older, BranchId("1" * 16)), "elsewhere")
         done = Branch(Xid(bench.engine.identity.id, DEAD, old, BranchId("2" * 16)), "a")
         await record(bench, older, gone)
         await record(bench, old, done)
-        await bench.log.finish([Mark(old, done.id)])
-        bench.engine.newest = drawn()
-        await Recovery(bench.engine, {}).round()
+        await bench.log.finish([CompletionMark(old, done.id)])
+        bench.engine.newest_id = drawn()
+        await RecoveryLoop(bench.engine, {}).sweep()
         assert await settle(bench, a, older) is not None
         reading = await bench.log.read(old)
         assert reading.record is None and old < reading.horizon
@@ -308,8 +312,8 @@ async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
     """Who is an hour behind begins ids of an hour ago, and no scan may count them as clear."""
     async with engine_with(Scripted("a")) as bench:
         behind = now_ms() - 3_600_000
-        bench.other_member_beats(OTHER, Beat(behind, 1))
-        await Recovery(bench.engine, {}).round()
+        bench.other_member_beats(OTHER, Heartbeat(behind, 1))
+        await RecoveryLoop(bench.engine, {}).sweep()
         (swept,) = await bench.log.resources()
         assert swept.swept_ms == behind
         assert swept.clear == id_floor(behind - int(bench.engine.settings.retention * 1000))
@@ -317,24 +321,24 @@ async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
 
 async def test_a_round_forgets_more_than_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or a log that serves more than a page of transactions between two rounds grows for ever."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.PAGE", 3)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.PAGE_SIZE", 3)
     a = Scripted("a")
     hour_ago = now_ms() - 3_600_000
-    log = MemoryLog(Register(LogIdentity(LogId("c" * 16), hour_ago)))
+    log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
     async with engine_with(a, log=log) as bench:
         old = [id_floor(hour_ago + 1000 + number) for number in range(10)]
         for number, each in enumerate(old):
             xid = Xid(bench.engine.identity.id, DEAD, each, BranchId(f"{number:016x}"))
             await record(bench, each, Branch(xid, "a"))
-            await bench.log.finish([Mark(each, xid.branch)])
-        bench.engine.newest = drawn()
-        await Recovery(bench.engine, {}).round()
+            await bench.log.finish([CompletionMark(each, xid.branch)])
+        bench.engine.newest_id = drawn()
+        await RecoveryLoop(bench.engine, {}).sweep()
         assert [await settle(bench, a, each) for each in old] == [None] * len(old)
 
 
 async def test_who_would_draw_an_id_near_the_horizon_refuses_to_begin() -> None:
     async with engine_with() as bench:
-        engine: Engine = bench.engine
+        engine: TransactionEngine = bench.engine
         engine.horizon = id_floor(now_ms() + 5_000)
         with pytest.raises(LogUnavailable, match="clocks is wrong"):
             engine.begin(1.0)
@@ -350,7 +354,9 @@ async def test_thousands_left_behind_are_ended_in_pages() -> None:
             branch = leave_prepared(bench, a, transaction)
             await record(bench, transaction, branch)
         told: list[tuple[int, int]] = []
-        round_ = await Recovery(bench.engine, {}).round(lambda done, of: told.append((done, of)))
+        round_ = await RecoveryLoop(bench.engine, {}).sweep(
+            lambda done, of: told.append((done, of))
+        )
         assert round_.committed == 2_500 and not a.prepared
         assert told[-1] == (2_500, 2_500)
 
@@ -363,13 +369,13 @@ async def test_a_case_that_cannot_be_driven_stops_no_other(monkeypatch: pytest.M
             leave_prepared(bench, a, transaction)
         recover = bench.engine.recover
 
-        async def fails_once(case: Case, *arguments: Any, **options: Any) -> Any:
+        async def fails_once(case: RecoveryCase, *arguments: Any, **options: Any) -> Any:
             if case.transaction == broken:
                 raise ProtocolError("planted")
             return await recover(case, *arguments, **options)
 
         monkeypatch.setattr(bench.engine, "recover", fails_once)
-        round_ = await Recovery(bench.engine, {}).round()
+        round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert round_.aborted == 1 and round_.in_doubt == {broken}
 
 
@@ -381,15 +387,15 @@ async def test_a_branch_that_a_copy_of_the_database_has_too_is_ended_in_both() -
             b.prepared[str(branch.xid)] = Branch(branch.xid, "b")
             if commits:
                 await record(bench, branch.xid.transaction, branch)
-            recovery = Recovery(bench.engine, {})
-            assert not (await recovery.round()).clean and b.prepared and not a.prepared
-            while not (await recovery.round()).clean:
+            recovery = RecoveryLoop(bench.engine, {})
+            assert not (await recovery.sweep()).clean and b.prepared and not a.prepared
+            while not (await recovery.sweep()).clean:
                 pass
             assert not b.prepared
 
 
 def test_member_ids_differ() -> None:
-    assert draw_member_id() != draw_member_id()
+    assert generate_member_id() != generate_member_id()
 
 
 async def test_a_clock_that_was_set_back_begins_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -399,18 +405,20 @@ async def test_a_clock_that_was_set_back_begins_nothing(monkeypatch: pytest.Monk
         ahead_ms = int(time.time() * 1000) + int(engine.settings.retention * 1000)
         with monkeypatch.context() as patched:
             patched.setattr("syncpoint.coordinator.engine.engine.now_ms", lambda: ahead_ms)
-            engine._beat()
+            engine._build_heartbeat()
         with pytest.raises(LogUnavailable, match="has said"):
-            engine.draw()
+            engine.generate_id()
         assert not engine.drivers
 
 
 async def test_every_record_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.log.base.PAGE", 2)
+    monkeypatch.setattr("syncpoint.coordinator.log.base.PAGE_SIZE", 2)
     async with engine_with(Scripted("a")) as bench:
-        ids = [bench.engine.draw() for _ in range(5)]
+        ids = [bench.engine.generate_id() for _ in range(5)]
         for each in reversed(ids):
             await bench.log.propose(Proposal(each, ABORT))
-        read = [each.transaction async for each in every_record(bench.log, unfinished_only=False)]
+        read = [
+            each.transaction async for each in scan_all_records(bench.log, unfinished_only=False)
+        ]
         assert read == sorted(ids)
-        assert [each async for each in every_record(bench.log)] == []
+        assert [each async for each in scan_all_records(bench.log)] == []

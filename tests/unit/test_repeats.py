@@ -27,8 +27,12 @@ from pydantic import BaseModel, Field, SecretStr
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 from structlog.stdlib import get_logger
 
-from syncpoint import AlreadyDecided, AnotherRequest, ConfigurationError, Coordinator
-from syncpoint.coordinator.transaction.asked import Asked, behind, split
+from syncpoint import AlreadyDecided, ConfigurationError, Coordinator, IdempotencyKeyConflict
+from syncpoint.coordinator.transaction.asked import (
+    CallFingerprint,
+    encode_fingerprint,
+    split_attachment,
+)
 from syncpoint.participants.memory import Memory
 
 
@@ -113,13 +117,15 @@ async def test_another_request_under_a_used_key_is_refused(
         *(pays("key-1", who) for who in ("ann", "bob", "cat")), return_exceptions=True
     )
     assert first == "paid"
-    assert [type(each) for each in others] == [AnotherRequest] * 2, "who came second waited for it"
+    assert [type(each) for each in others] == [IdempotencyKeyConflict] * 2, (
+        "who came second waited for it"
+    )
     told = r'key-1.* pay\(who="ann"\) has .* pay\(who="bob", amount=500\) was not .*who, amount dif'
-    with pytest.raises(AnotherRequest, match=told) as refused:
+    with pytest.raises(IdempotencyKeyConflict, match=told) as refused:
         await pays("key-1", "bob", amount=500)
     assert refused.value.key == "key-1"
     assert isinstance(refused.value.__cause__, AlreadyDecided)
-    with pytest.raises(AnotherRequest, match=r"another function, pay\(who=\"ann\"\)"):
+    with pytest.raises(IdempotencyKeyConflict, match=r"another function, pay\(who=\"ann\"\)"):
         await refunds("key-1", "ann", 5)
     with pytest.raises(AlreadyDecided) as decided:  # a block has no arguments
         async with shop.transaction(key="key-1"):
@@ -210,7 +216,7 @@ async def test_other_values_are_another_request(shop: Coordinator, name: str) ->
     works, (former, later) = keyed(shop, work), ANOTHER[name]
     assert await works("a", former) == await works("b", later) == 7
     for key, value in ("a", later), ("b", former):
-        with pytest.raises(AnotherRequest, match="here value differs") as refused:
+        with pytest.raises(IdempotencyKeyConflict, match="here value differs") as refused:
             await works(key, value)
         assert "hunter" not in str(refused.value)
 
@@ -248,9 +254,9 @@ async def test_repeats_outlive_changes_of_the_function(shop: Coordinator) -> Non
         (asks_more, {"who": "ann", "amount": 6, "country": "DE"}),
         (with_defaults, {"amount": 6}),
     ):
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await version(function)("a", **arguments)
-    with pytest.raises(AnotherRequest):
+    with pytest.raises(IdempotencyKeyConflict):
         await version(any_number)("b", who="ann")
 
 
@@ -266,7 +272,7 @@ async def test_what_is_called_is_not_compared(shop: Coordinator) -> None:
 
     account = Account(10)
     assert await account.draw("a", 3) == await account.draw("a", 3) == 7
-    with pytest.raises(AnotherRequest):
+    with pytest.raises(IdempotencyKeyConflict):
         await account.draw("a", 4)
 
     async def pay(who: str, key: str) -> int:
@@ -279,7 +285,7 @@ async def test_what_is_called_is_not_compared(shop: Coordinator) -> None:
         keyed(shop, functools.partial(pay, who), idempotency_key=by_last) for who in ("ann", "bob")
     )
     assert await ann("b") == await ann("b") == 7
-    with pytest.raises(AnotherRequest):
+    with pytest.raises(IdempotencyKeyConflict):
         await bob("b")
 
 
@@ -304,7 +310,7 @@ async def test_each_repeat_may_tell_its_own_time(
     for sent_at in first, clock(), first:
         assert await pays("a", sent_at) == 7
     for another in datetime.now() + timedelta(hours=1), {"amount": 6, "sent": [time.time()]}:
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await pays("a", another)
 
 
@@ -348,16 +354,18 @@ async def test_a_framework_adds_what_nobody_asked_for(shop: Coordinator) -> None
             return answer.text
 
         assert await paid("ann", "1") == await paid("ann", "2", times=1) == '"ann paid"'
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await paid("bob", "1")
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await paid("ann", "1", times=2)
 
 
 def test_what_was_asked_for_stands_behind_any_attachment() -> None:
-    asked = Asked("pay()", {"who": '"ann"', "amount": "5"})
+    asked = CallFingerprint("pay()", {"who": '"ann"', "amount": "5"})
     for attachment in b"", b'"paid"', b'"paid"' + b" \t" * 16, b"\x00 \n", b" " * 100:
-        assert split(attachment) == (attachment, None), "as programs of before wrote it"
-        assert split(attachment + behind(asked)) == (attachment, asked)
-    assert msgspec.json.decode(b"7" + behind(asked)) == 7, "as programs of before read it"
-    assert behind(Asked("pay()", {"who": "a" * 70_000})) == b""
+        assert split_attachment(attachment) == (attachment, None), "as programs of before wrote it"
+        assert split_attachment(attachment + encode_fingerprint(asked)) == (attachment, asked)
+    assert msgspec.json.decode(b"7" + encode_fingerprint(asked)) == 7, (
+        "as programs of before read it"
+    )
+    assert encode_fingerprint(CallFingerprint("pay()", {"who": "a" * 70_000})) == b""

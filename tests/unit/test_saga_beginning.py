@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint import TransactionError
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.saga.started import Started
+from syncpoint.saga.started import RunHandle
 from syncpoint.testing import lose_answer, unreachable
 from tests.unit.ordering import Order, Shop, until
 
@@ -50,7 +50,7 @@ async def test_of_many_callers_with_one_id_one_begins_it(shop: Shop) -> None:
     named = shop.place_order.with_id("order-42")
     handles = await asyncio.gather(*(named.start(Order("ada")) for _ in range(20)))
     assert {await each.result() for each in handles} == {"receipt for 1.5 kg"}
-    assert len({cast(Started, each)._run for each in handles}) == 1
+    assert len({cast(RunHandle, each)._run for each in handles}) == 1
     assert shop.did == ["reserve", "charge", "ship"]
     with pytest.raises(TransactionError, match="is there already"):
         await named.start(Order("bob"))

@@ -11,8 +11,8 @@ from uuid import UUID
 import pytest
 
 from syncpoint.coordinator.errors import SagaCompensated
-from syncpoint.saga.raised import Declared, read_declared
-from syncpoint.saga.values import VALUE_BYTES_MAX
+from syncpoint.saga.raised import DeclaredErrorCodec, format_declared_error
+from syncpoint.saga.values import MAX_VALUE_BYTES
 
 
 @dataclass
@@ -44,7 +44,7 @@ class Declined(Exception):
 
 def sent(error: Exception) -> Any:
     """The exception as the saga function gets it."""
-    declared = Declared([type(error)], "reserve()")
+    declared = DeclaredErrorCodec([type(error)], "reserve()")
     return declared.decode(declared.encode(error))
 
 
@@ -93,13 +93,13 @@ def test_what_json_cannot_write_is_escaped() -> None:
 
 
 def test_one_that_is_too_large_keeps_its_text() -> None:
-    error = SoldOut("x" * VALUE_BYTES_MAX)
+    error = SoldOut("x" * MAX_VALUE_BYTES)
     assert str(sent(error)) == "x" * 1999 + "…"
 
 
 def test_what_older_programs_have_recorded_is_read() -> None:
     data = b'{"error":"TooLate","args":["no"],"fields":{"order":{"id":"a"},"since":"2026-03-01"}}'
-    again = Declared([TooLate], "reserve()").decode(data)
+    again = DeclaredErrorCodec([TooLate], "reserve()").decode(data)
     assert isinstance(again, TooLate)
     assert (str(again), again.order, again.since) == ("no", Order("a"), date(2026, 3, 1))
-    assert read_declared(data) == "TooLate: no"
+    assert format_declared_error(data) == "TooLate: no"

@@ -14,7 +14,7 @@ from syncpoint import (
     Coordinator,
     SagaCompensated,
     Sagas,
-    State,
+    SagaState,
     StepFailed,
     TransactionError,
 )
@@ -48,7 +48,7 @@ async def test_cancelled_parent_stops_child_before_compensating(family, how):
     await cancel(parent)
     # A synchronous step receives SagaCompensated, which it declares: it has nothing to undo.
     assert family.calls == [call for call in UNDONE if call != "unship" or how != "sync await"]
-    assert await family.child_state() is State.COMPENSATED
+    assert await family.child_state() is SagaState.COMPENSATED
 
 
 @pytest.mark.parametrize("how", ["start", "sync start", "transactional"])
@@ -78,7 +78,7 @@ async def test_timeout_stops_child(how, limit):
         with pytest.raises(SagaCompensated):
             await parent.result()
         with suppress(TransactionError):  # under load the timeout can precede the start
-            assert await family.child_state() is State.COMPENSATED
+            assert await family.child_state() is SagaState.COMPENSATED
         assert family.calls.count("pack") == family.calls.count("unpack")
         assert family.calls[-1:] in (["release"], [])
 
@@ -100,8 +100,8 @@ async def test_failed_step_stops_only_its_own_child(family, error):
             await spawn("second")
 
     await tolerant()
-    assert await sagas.handle("first").status() is State.RUNNING
-    assert await sagas.handle("second").status() is State.COMPENSATED
+    assert await sagas.handle("first").status() is SagaState.RUNNING
+    assert await sagas.handle("second").status() is SagaState.COMPENSATED
 
 
 @pytest.mark.parametrize("kind", ["nested", "forwarding"])
@@ -119,14 +119,14 @@ async def test_completed_child_is_left_to_the_compensation_of_its_step(family):
     await family.sagas.handle(family.child_id).result()
     await cancel(parent)
     assert family.calls == ["reserve", "pack", "dispatch", "unship", "release"]
-    assert await family.child_state() is State.COMPLETED
+    assert await family.child_state() is SagaState.COMPLETED
 
 
 async def test_child_past_its_pivot_is_awaited(family):
     parent = await family.place("start", "pivot")
     await until(lambda: "charge" in family.calls)
     await parent.cancel("withdrawn")
-    await family.until_state("order", State.COMPENSATING)
+    await family.until_state("order", SagaState.COMPENSATING)
     assert await parent.doing() == ["waits for child saga child"]
     await family.sagas.send("child", "go")
     with pytest.raises(SagaCompensated):
@@ -147,7 +147,7 @@ async def test_saga_that_already_had_the_id_is_not_cancelled(family):
     parent = await family.place("start")
     await until(lambda: family.child_id)
     await cancel(parent)
-    assert await family.child_state() is State.RUNNING
+    assert await family.child_state() is SagaState.RUNNING
 
 
 @pytest.mark.parametrize("action", ["resume child", "skip in child", "skip in parent"])
@@ -167,7 +167,7 @@ async def test_child_that_fails_to_compensate_blocks_parent(family, action):
     }[action]
     assert (await intervene(family.sagas.engine().journal, saga, judge)).event
     await until(lambda: "release" in family.calls and len(family.sagas.engine().drivers) < 2)
-    ended = State.COMPENSATED if action == "resume child" else State.FAILED_TO_COMPENSATE
+    ended = SagaState.COMPENSATED if action == "resume child" else SagaState.FAILED_TO_COMPENSATE
     await family.until_state("order", ended)
 
 
@@ -178,7 +178,7 @@ async def test_takeover_stops_child_from_the_recorded_link(tmp_path, how):
     async with first.coordinator:
         parent = await first.place(how)
         await first.until_doing(first.child_id, "waits for event go")
-        first.sagas.engine().end(TransactionError("crash"))
+        first.sagas.engine().abort(TransactionError("crash"))
         await parent.cancel("withdrawn")
     async with second.coordinator:
         with pytest.raises(SagaCompensated):
@@ -202,7 +202,7 @@ async def test_child_that_is_linked_but_not_started_can_never_start(family, monk
     await cancel(parent)
     await begin(*stalled[0])
     await until(lambda: not engine.drivers)
-    assert await family.sagas.handle("child").status() is State.COMPENSATED
+    assert await family.sagas.handle("child").status() is SagaState.COMPENSATED
     assert family.calls == ["reserve", "unship", "release"]
 
 
@@ -234,7 +234,7 @@ async def test_abandoned_thread_cannot_start_child_but_compensation_can(family):
     with pytest.raises(SagaCompensated):
         await handle.result()
     assert await sagas.engine().journal.find_saga("late") is None
-    assert await sagas.handle("apology").status() is State.RUNNING
+    assert await sagas.handle("apology").status() is SagaState.RUNNING
 
 
 async def test_background_task_of_a_completed_step_can_start_a_saga(family):
@@ -254,13 +254,13 @@ async def test_background_task_of_a_completed_step_can_start_a_saga(family):
 
     await parent()
     proceed.set()
-    assert await (await tasks[0]).status() is State.RUNNING
+    assert await (await tasks[0]).status() is SagaState.RUNNING
 
 
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("by_handle", [False, True])
 async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle):
-    monkeypatch.setattr("syncpoint.saga.threads.PATIENCE_SECONDS", 600.0)
+    monkeypatch.setattr("syncpoint.saga.threads.INITIAL_STALL_TIMEOUT", 600.0)
     settings = msgspec.structs.replace(QUICK, saga_threads=slots, active_most=1)
     coordinator = Coordinator("memory:", cluster="shop", settings=settings)
     sagas, working = Sagas(coordinator), threading.BoundedSemaphore(slots)
@@ -290,7 +290,7 @@ async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle
     async with coordinator, asyncio.timeout(30):
         handles = [await asyncio.to_thread(level.start, 4) for _ in range(6)]
         assert [await sagas.handle(handle.id).result() for handle in handles] == [4] * 6
-        await until(lambda: sagas.engine().threads._at_work == 0)
+        await until(lambda: sagas.engine().threads._slots_in_use == 0)
 
 
 @pytest.mark.parametrize("how", ["await", "transactional"])
@@ -299,16 +299,16 @@ async def test_crash_after_any_write_leaves_no_child_behind(tmp_path, monkeypatc
     log = f"sqlite:///{tmp_path}/log.db"
     first, second = Family(log), Family(log)
     second.calls = first.calls
-    appended, remaining = SagaDriver._appended, [writes]
+    appended, remaining = SagaDriver._on_appended, [writes]
 
     def crash(driver, *arguments):
         remaining[0] -= 1
         if remaining[0]:
             appended(driver, *arguments)
         else:
-            first.sagas.engine().end(TransactionError("crash"))
+            first.sagas.engine().abort(TransactionError("crash"))
 
-    monkeypatch.setattr(SagaDriver, "_appended", crash)
+    monkeypatch.setattr(SagaDriver, "_on_appended", crash)
     async with first.coordinator:
         with suppress(TransactionError):
             await first.order.with_id("order").start(how, "plain")
@@ -344,4 +344,4 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
     assert family.child_id == "child"
     successor = Family(log)
     async with successor.coordinator:
-        assert await successor.sagas.handle("order").status() is State.COMPLETED
+        assert await successor.sagas.handle("order").status() is SagaState.COMPLETED

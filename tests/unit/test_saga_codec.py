@@ -7,95 +7,97 @@ from typing import get_args
 import msgspec
 import pytest
 
-from syncpoint.coordinator.log.journal import ENTRY_BYTES_MAX
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
 from syncpoint.saga import codec
 from syncpoint.saga.model import (
-    Awaited,
+    AttemptFailed,
+    AttemptRetried,
     CancelRequested,
-    Cause,
     ChildBlocked,
     ChildEnded,
     ChildLinked,
-    Compensating,
+    CompensationCause,
     CompensationEnded,
+    CompensationSkipped,
     CompensationStarted,
     DeclaredError,
-    Done,
-    Ended,
-    Entry,
-    Failed,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
     FormatMarker,
-    GivenUp,
+    JournalEntry,
     JournalEvent,
-    Kind,
-    Manner,
-    Operation,
-    Owner,
-    Parked,
-    Progress,
-    Received,
-    Resting,
-    Result,
-    Resumed,
-    Retried,
-    Sent,
-    SetAside,
-    Skipped,
-    Slept,
-    Started,
-    State,
+    OperationKind,
+    OwnerChanged,
+    ProgressReported,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    StepAbandoned,
+    StepEnded,
     StepFailure,
     StepId,
-    Timer,
+    StepMode,
+    StepPolicy,
+    StepResult,
+    StepStarted,
+    TimerFired,
     TimerOrigin,
+    TimerSpec,
     TimersSet,
-    Token,
-    Validated,
-    Version,
+    VersionChosen,
+    WriterToken,
 )
 
 RUN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 ATTEMPT = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a12")
 STEP = StepId("charge:3f:0")
 FAILURE = StepFailure("ValueError", "no such card")
-CAUSE = Cause("SoldOut", "no seat left", "reserve", b"[17]")
-SKIPPED = Skipped(STEP, "ada", "refunded by hand")
+CAUSE = CompensationCause("SoldOut", "no seat left", "reserve", b"[17]")
+SKIPPED = CompensationSkipped(STEP, "ada", "refunded by hand")
 
 EVENTS: tuple[JournalEvent, ...] = (
-    Owner(MemberId("10" * 8)),
-    Started(STEP, "charge", b"[1]", Kind(Manner.BARRIER, pivot=True, resource="db"), ATTEMPT),
-    Retried(STEP, Operation.COMPENSATION, ATTEMPT),
-    Failed(STEP, Operation.STEP, FAILURE, counts=False),
-    Ended(STEP, Result(b"{}"), 1),
-    Ended(STEP, DeclaredError(b"[17]"), 2),
-    Ended(STEP, FAILURE, 3),
-    Ended(STEP, GivenUp(), 4),
-    Slept(STEP, 5),
-    Slept(STEP, 5, TimerOrigin(2, Timer("sleep", 1000), 1)),
-    TimersSet(2, (Timer("timeout", 1000),)),
-    Progress(b'"packed"'),
-    Version(STEP, "with tax", 2),
-    Awaited(STEP, "approved", b"{}"),
-    Sent("approved", "7", b"true", "ada"),
-    SetAside(("approved", "7"), "it is no number"),
-    Validated(("approved", "7"), b"true"),
-    Received(STEP, ("approved", "7"), 6),
+    OwnerChanged(MemberId("10" * 8)),
+    StepStarted(
+        STEP, "charge", b"[1]", StepPolicy(StepMode.BARRIER, pivot=True, resource="db"), ATTEMPT
+    ),
+    AttemptRetried(STEP, OperationKind.COMPENSATION, ATTEMPT),
+    AttemptFailed(STEP, OperationKind.STEP, FAILURE, counts=False),
+    StepEnded(STEP, StepResult(b"{}"), 1),
+    StepEnded(STEP, DeclaredError(b"[17]"), 2),
+    StepEnded(STEP, FAILURE, 3),
+    StepEnded(STEP, StepAbandoned(), 4),
+    TimerFired(STEP, 5),
+    TimerFired(STEP, 5, TimerOrigin(2, TimerSpec("sleep", 1000), 1)),
+    TimersSet(2, (TimerSpec("timeout", 1000),)),
+    ProgressReported(b'"packed"'),
+    VersionChosen(STEP, "with tax", 2),
+    EventAwaited(STEP, "approved", b"{}"),
+    EventSent("approved", "7", b"true", "ada"),
+    EventRejected(("approved", "7"), "it is no number"),
+    EventValidated(("approved", "7"), b"true"),
+    EventReceived(STEP, ("approved", "7"), 6),
     ChildLinked(STEP, "shipping-1", RunId(RUN), "shipping"),
     FormatMarker(),
     ChildBlocked(STEP, "shipping-1", "child saga shipping-1 failed to compensate"),
     ChildEnded(STEP, "shipping-1"),
-    Resting(("approved",), 7),
+    SagaIdle(("approved",), 7),
     CancelRequested("ada", "customer called"),
-    Resumed("ada", "mended"),
+    SagaResumed("ada", "mended"),
     SKIPPED,
-    Parked("the definition has changed"),
-    Compensating(CAUSE),
+    SagaParked("the definition has changed"),
+    SagaCompensating(CAUSE),
     CompensationStarted(STEP, None),
     CompensationEnded(STEP, needed=False),
-    Done(State.FAILED_TO_COMPENSATE, cause=CAUSE, skipped=(SKIPPED,)),
+    SagaFinished(SagaState.FAILED_TO_COMPENSATE, cause=CAUSE, skipped=(SKIPPED,)),
 )
-ENTRY = Entry(Token("ab" * 8), 1_760_000_000_000, EVENTS)
+ENTRY = JournalEntry(WriterToken("ab" * 8), 1_760_000_000_000, EVENTS)
 
 
 def test_every_event_is_here() -> None:
@@ -104,23 +106,23 @@ def test_every_event_is_here() -> None:
 
 
 def test_what_was_written_is_read() -> None:
-    written = codec.encode(ENTRY, run=RUN, number=3)
-    assert codec.decode(written, run=RUN, number=3) == ENTRY
+    written = codec.encode_entry(ENTRY, run=RUN, number=3)
+    assert codec.decode_entry(written, run=RUN, number=3) == ENTRY
 
 
 def test_a_changed_bit_is_seen_wherever_it_is() -> None:
-    written = codec.encode(ENTRY, run=RUN, number=3)
+    written = codec.encode_entry(ENTRY, run=RUN, number=3)
     for place in range(len(written)):
         changed = bytearray(written)
         changed[place] ^= 1
         with pytest.raises(ValueError, match="entry 3"):
-            codec.decode(bytes(changed), run=RUN, number=3)
+            codec.decode_entry(bytes(changed), run=RUN, number=3)
 
 
 def test_an_entry_in_another_place_is_damage() -> None:
-    written = codec.encode(ENTRY, run=RUN, number=3)
+    written = codec.encode_entry(ENTRY, run=RUN, number=3)
     with pytest.raises(ValueError, match="checksum"):
-        codec.decode(written, run=RUN, number=4)
+        codec.decode_entry(written, run=RUN, number=4)
 
 
 def _written_later(events: list[object], remarks: list[object] | None = None) -> bytes:
@@ -133,29 +135,31 @@ def _written_later(events: list[object], remarks: list[object] | None = None) ->
 
 def test_fields_of_a_later_version_are_ignored() -> None:
     written = _written_later([["owner", "10" * 8, "a later field"]])
-    assert codec.decode(written, run=RUN, number=0).events == (Owner(MemberId("10" * 8)),)
+    assert codec.decode_entry(written, run=RUN, number=0).events == (
+        OwnerChanged(MemberId("10" * 8)),
+    )
 
 
 def test_a_remark_of_a_later_version_is_passed_over() -> None:
     remarks: list[object] = [[0, ["invented later", 1]], [2, ["progress", b"7", "a later field"]]]
     written = _written_later([["owner", "10" * 8]], remarks)
-    found = codec.decode(written, run=RUN, number=0).events
-    assert found == (Owner(MemberId("10" * 8)), Progress(b"7"))
+    found = codec.decode_entry(written, run=RUN, number=0).events
+    assert found == (OwnerChanged(MemberId("10" * 8)), ProgressReported(b"7"))
 
 
 def test_a_fact_of_a_later_version_is_refused() -> None:
     with pytest.raises(ValueError, match="newer version"):
-        codec.decode(_written_later([["invented later"]]), run=RUN, number=0)
+        codec.decode_entry(_written_later([["invented later"]]), run=RUN, number=0)
 
 
 def test_an_entry_that_is_too_large_names_the_way_out() -> None:
-    started = Started(STEP, "ship", bytes(ENTRY_BYTES_MAX), Kind())
+    started = StepStarted(STEP, "ship", bytes(MAX_ENTRY_BYTES), StepPolicy())
     with pytest.raises(ValueError, match="return ids"):
-        codec.encode(Entry(Token("ab" * 8), 1, (started,)), run=RUN, number=0)
+        codec.encode_entry(JournalEntry(WriterToken("ab" * 8), 1, (started,)), run=RUN, number=0)
 
 
 def test_a_start_is_read_where_it_was_written_and_nowhere_else() -> None:
-    body = codec.Body(b"[42]", "3f" * 6)
+    body = codec.SagaStartRecord(b"[42]", "3f" * 6)
     written = codec.encode_start(body, run=RUN)
     assert codec.decode_start(written, run=RUN) == body
     with pytest.raises(ValueError, match=r"start of saga run .* is damaged"):

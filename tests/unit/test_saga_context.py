@@ -16,7 +16,7 @@ from pydantic import SecretStr
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.saga.forgetting import keep
+from syncpoint.saga.forgetting import build_tombstone
 from syncpoint.saga.journals import find_run
 from syncpoint.testing import QUICK, Memory, check_replay
 from tests.unit.ordering import until
@@ -242,7 +242,7 @@ async def test_saga_id_is_rejected_for_another_value(forget):
         await service.child.with_id("order")()
         journal = service.sagas.engine().journal
         if forget:
-            assert await journal.forget_sagas(10, ended_before_ms=2**50, keep=keep) == 1
+            assert await journal.forget_sagas(10, ended_before_ms=2**50, keep=build_tombstone) == 1
             assert b"acme" not in (await find_run(journal, "order")).start.body
         await service.child.with_id("order").start()
         tenant.set("globex")

@@ -19,9 +19,9 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.memory import Memory
 from syncpoint.saga.compensation import Unknown
-from syncpoint.saga.definition import Definitions
-from syncpoint.saga.dialogue import Returned
-from syncpoint.saga.model import Manner
+from syncpoint.saga.definition import SagaRegistry
+from syncpoint.saga.dialogue import FunctionReturned
+from syncpoint.saga.model import StepMode
 from tests.support.saga_runs import Played, definitions
 
 
@@ -40,7 +40,7 @@ class SoldOut(Exception):
 
 
 @pytest.fixture
-def sagas() -> Definitions:
+def sagas() -> SagaRegistry:
     return definitions()
 
 
@@ -70,19 +70,19 @@ async def reserve(order: Order) -> Reservation:
     ids=str,
 )
 def test_options_that_do_not_go_together(
-    sagas: Definitions, options: dict[str, Any], why: str
+    sagas: SagaRegistry, options: dict[str, Any], why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=rf"reserve\(\): .*{why}"):
         sagas.step(**options)(reserve)
 
 
-def test_options_become_the_kind_that_the_journal_keeps(sagas: Definitions) -> None:
-    kind = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).kind
-    assert (kind.manner, kind.resource) == (Manner.BARRIER, "db")
+def test_options_become_the_kind_that_the_journal_keeps(sagas: SagaRegistry) -> None:
+    kind = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
+    assert (kind.mode, kind.resource) == (StepMode.BARRIER, "db")
     assert (kind.attempts, kind.compensation_attempts, kind.compensatable) == (3, 9, False)
-    assert sagas.step(retriable=True)(reserve).kind.attempts == 0
-    assert sagas.step(pivot=True)(reserve).kind.attempts == 0
-    assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).kind.attempts == 2
+    assert sagas.step(retriable=True)(reserve).policy.attempts == 0
+    assert sagas.step(pivot=True)(reserve).policy.attempts == 0
+    assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).policy.attempts == 2
 
 
 async def no_annotation(order, count: int):  # type: ignore[no-untyped-def]
@@ -113,7 +113,7 @@ async def generating(order: Order) -> Any:
 )
 @pytest.mark.parametrize("kind", ["step", "saga"])
 def test_functions_that_cannot_be_recorded(
-    sagas: Definitions, kind: str, function: Any, why: str
+    sagas: SagaRegistry, kind: str, function: Any, why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=why):
         getattr(sagas, kind)(function)
@@ -152,29 +152,29 @@ WRITE = r"Write {}\(result: Reservation \| Unknown, order: "
     ],
 )
 def test_compensations_that_cannot_be_called(
-    sagas: Definitions, function: Callable[..., Any], why: str
+    sagas: SagaRegistry, function: Callable[..., Any], why: str
 ) -> None:
     step: Any = sagas.step(reserve)
     with pytest.raises(ConfigurationError, match=f"{why}.*{WRITE.format(function.__name__)}"):
         step.compensation(function)
 
 
-def test_where_it_is_known_whether_it_happened_no_unknown_is_needed(sagas: Definitions) -> None:
+def test_where_it_is_known_whether_it_happened_no_unknown_is_needed(sagas: SagaRegistry) -> None:
     step = sagas.step(transactional=True)(reserve)
     assert step.compensation(without_unknown) is without_unknown
-    assert step.kind.compensatable
+    assert step.policy.compensatable
     with pytest.raises(ConfigurationError, match="has two compensations"):
         step.compensation(without_unknown)
 
 
-def test_what_is_never_undone_has_no_compensation(sagas: Definitions) -> None:
+def test_what_is_never_undone_has_no_compensation(sagas: SagaRegistry) -> None:
     for options in ({"pivot": True}, {"harmless": True}):
         step: Any = sagas.step(**options)(reserve)  # type: ignore[call-overload]
         with pytest.raises(ConfigurationError, match="it has no compensation"):
             step.compensation(without_unknown)
 
 
-def test_a_step_that_nobody_could_undo(sagas: Definitions) -> None:
+def test_a_step_that_nobody_could_undo(sagas: SagaRegistry) -> None:
     step = sagas.step(reserve)
 
     @sagas.saga
@@ -186,7 +186,7 @@ def test_a_step_that_nobody_could_undo(sagas: Definitions) -> None:
     assert "has no compensation" in str(Played(sagas, place, Order("1")).outcome)
 
 
-def test_a_class_that_is_defined_further_down(sagas: Definitions) -> None:
+def test_a_class_that_is_defined_further_down(sagas: SagaRegistry) -> None:
     @sagas.step(harmless=True)
     async def early(later: Later) -> None: ...  # noqa: F821
 
@@ -279,7 +279,7 @@ async def begins_a_thread() -> None:
     ],
 )
 def test_saga_functions_that_cannot_be_repeated(
-    sagas: Definitions, function: Callable[..., Any], why: str
+    sagas: SagaRegistry, function: Callable[..., Any], why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=rf"^{function.__name__}\(\) {why}"):
         sagas.saga(function)
@@ -290,7 +290,7 @@ async def names_its_own(input: int, time: Any) -> int:
     return time.time(open)
 
 
-def test_names_of_its_own_are_no_calls(sagas: Definitions) -> None:
+def test_names_of_its_own_are_no_calls(sagas: SagaRegistry) -> None:
     sagas.saga(names_its_own)
 
     @sagas.saga
@@ -300,7 +300,7 @@ def test_names_of_its_own_are_no_calls(sagas: Definitions) -> None:
     later = 1
 
 
-def test_what_is_a_step_or_a_saga_already(sagas: Definitions) -> None:
+def test_what_is_a_step_or_a_saga_already(sagas: SagaRegistry) -> None:
     step, saga = sagas.step(name="one")(reserve), sagas.saga(name="all")(reserve)
     for decorate in (sagas.step, sagas.saga, step.compensation):
         for each, kind in ((step, "one() is a step"), (saga, "all() is a saga")):
@@ -308,7 +308,7 @@ def test_what_is_a_step_or_a_saga_already(sagas: Definitions) -> None:
                 decorate(each)  # type: ignore[operator]
 
 
-def test_a_step_is_bound_to_what_the_journal_has(sagas: Definitions) -> None:
+def test_a_step_is_bound_to_what_the_journal_has(sagas: SagaRegistry) -> None:
     heard: list[Any] = []
 
     @sagas.step
@@ -368,6 +368,6 @@ async def test_methods_belong_to_the_registered_object() -> None:
     assert shop.undone == ["main 1 1"]
     assert played.result("Shop.reserve", "main 1") == ["Shop.greet(main 1)"]
     played.result("Shop.greet", "hello")
-    assert played.outcome == Returned(b'"hello"')
+    assert played.outcome == FunctionReturned(b'"hello"')
     with pytest.raises(ConfigurationError, match="called on another Shop"):
         Shop("other").place  # noqa: B018

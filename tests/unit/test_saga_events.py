@@ -10,13 +10,13 @@ from dataclasses import dataclass
 import pytest
 
 from syncpoint import (
-    AnotherRequest,
     Coordinator,
+    IdempotencyKeyConflict,
     NoSuchSaga,
     SagaCompensated,
     SagaEnded,
     Sagas,
-    State,
+    SagaState,
     StepFailed,
     TransactionError,
 )
@@ -105,7 +105,7 @@ async def test_events_come_once_for_each_key_in_order_and_before_they_are_awaite
         await sagas.send("many", "number", number, key=key)
     assert await sagas.handle("many").result() == [1, 1, 3]
     await sagas.send("many", "number", 3, key="c")  # as webhooks come again
-    with pytest.raises(AnotherRequest, match=r"with the key 'c' and another value"):
+    with pytest.raises(IdempotencyKeyConflict, match=r"with the key 'c' and another value"):
         await sagas.send("many", "number", 4, key="c")
 
 
@@ -138,7 +138,7 @@ async def test_what_does_not_fit_is_refused_or_set_aside(office: Office) -> None
     await until(lambda: office.began)
     await sagas.send("order-42", "approved", "yes")  # nobody can know yet
     office.may_begin.set()
-    await until(lambda: any(d.core.awaits_events for d in sagas.engine().drivers.values()))
+    await until(lambda: any(d.machine.awaits_events for d in sagas.engine().drivers.values()))
     while "waits for event" not in str(await handle.doing()):
         await asyncio.sleep(0)
     with pytest.raises(TransactionError, match=r"another value: Expected `str`, got `int` .*by"):
@@ -193,7 +193,7 @@ async def test_a_process_without_functions_knows_a_saga_by_its_id(office: Office
         await office.approve.with_id("order-42").start("chair")
         while await order.progress() != {"waits for": "the boss"}:
             await asyncio.sleep(0)
-        assert (order.id, await order.status()) == ("order-42", State.RUNNING)
+        assert (order.id, await order.status()) == ("order-42", SagaState.RUNNING)
         (doing,) = await order.doing()
         assert doing.startswith("waits for event approved until 20") and doing.endswith(" UTC")
         await web.send("order-42", "approved", {"by": "ada", "cents": 7})
@@ -244,6 +244,6 @@ def test_ordinary_functions_wait_for_events_too() -> None:
         handle = approve.with_id("order-42").start("chair")
         sagas.blocking.send("order-42", "approved", Approval("ada"))
         assert handle.result() == "ada"
-        assert sagas.blocking.handle("order-42").status() is State.COMPLETED
+        assert sagas.blocking.handle("order-42").status() is SagaState.COMPLETED
         with pytest.raises(NoSuchSaga):
             sagas.blocking.send("order-43", "approved")

@@ -8,10 +8,10 @@ import re
 import msgspec
 import pytest
 
-from syncpoint import Coordinator, Sagas, State
+from syncpoint import Coordinator, Sagas, SagaState
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
-from syncpoint.saga.forgetting import forget_sagas, keep
+from syncpoint.saga.forgetting import build_tombstone, purge_sagas
 from syncpoint.testing import QUICK
 
 
@@ -45,7 +45,7 @@ class Payments:
         """As hours later; only ids are left."""
         journal = self.sagas.engine().journal
         while (await journal.sagas(None, 1, unended_only=False)).runs:
-            await forget_sagas(self.coordinator, journal, keep)
+            await purge_sagas(self.coordinator, journal, build_tombstone)
 
 
 async def test_a_used_id_runs_no_more_when_its_journal_is_forgotten() -> None:
@@ -63,7 +63,7 @@ async def test_a_used_id_runs_no_more_when_its_journal_is_forgotten() -> None:
         charged = list(shop.charged)
         await shop.forget()
         handle = await pay.start("17")
-        assert await handle.status() is State.COMPLETED
+        assert await handle.status() is SagaState.COMPLETED
         await handle.result()
         async with shop.coordinator.transaction():
             handle = await pay.start("17")

@@ -14,9 +14,9 @@ from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, SagaCompensated
 from syncpoint.saga import engine as saga_engine
 from syncpoint.saga import next_move, protocol
-from syncpoint.saga.course import Course, Step
+from syncpoint.saga.course import SagaJournalState, StepState
 from syncpoint.saga.driver import SagaDriver
-from syncpoint.saga.replay import Run
+from syncpoint.saga.replay import FunctionRunner
 from syncpoint.testing import QUICK
 from tests.unit.ordering import Order, Shop, SoldOut, until
 
@@ -68,7 +68,7 @@ async def test_a_step_may_declare_that_its_own_saga_was_undone(shop: Shop) -> No
 
 
 async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(next_move, "STEPS_MAX", 5)
+    monkeypatch.setattr(next_move, "MAX_STEPS", 5)
 
     @shop.sagas.step(harmless=True)
     async def look(name: str) -> None:
@@ -87,7 +87,7 @@ async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.M
 async def test_a_saga_whose_function_is_gone_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(saga_engine, "ORPHANED_SECONDS", 0.1)
+    monkeypatch.setattr(saga_engine, "ORPHAN_WARNING_DELAY", 0.1)
     shop, later = Shop("memory:gone"), Shop("memory:gone")
     del later.sagas.functions["place_order"]
 
@@ -107,9 +107,9 @@ async def test_a_saga_whose_function_is_gone_is_told(
 async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked, look = 0, next_move.next_move
+    looked, look = 0, next_move.next_action
 
-    def count(course: Course, step: Step) -> Any:
+    def count(course: SagaJournalState, step: StepState) -> Any:
         nonlocal looked
         looked += 1
         return look(course, step)
@@ -125,7 +125,7 @@ async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
         await asyncio.gather(*[book(seat) for seat in range(seats)])
         raise LookupError
 
-    monkeypatch.setattr(protocol, "next_move", count)
+    monkeypatch.setattr(protocol, "next_action", count)
     for seats in (20, 200):
         looked = 0
         with pytest.raises(SagaCompensated):
@@ -209,13 +209,16 @@ def test_a_deadline_that_is_none_is_refused(timeout: Any) -> None:
 
 @pytest.mark.parametrize(("took", "pause"), [(0.001, 1.0), (0.5, 5.0), (60.0, 30.0)])
 def test_looking_after_very_many_sagas_leaves_time_for_them(took: float, pause: float) -> None:
-    assert saga_engine.pause_after(took, interval=1.0) == pause
+    assert saga_engine.next_poll_delay(took, interval=1.0) == pause
 
 
 async def test_nothing_is_kept_of_sagas_that_have_ended(shop: Shop) -> None:
     def left() -> int:
         gc.collect()
-        return sum(type(each) in (SagaDriver, Run, Course) for each in gc.get_objects())
+        return sum(
+            type(each) in (SagaDriver, FunctionRunner, SagaJournalState)
+            for each in gc.get_objects()
+        )
 
     before = left()  # of other tests
     await asyncio.gather(*(shop.place_order(Order(f"{number}")) for number in range(50)))

@@ -10,15 +10,15 @@ import pytest
 from syncpoint import (
     CompensationFailed,
     Coordinator,
-    LockNotTaken,
+    LockTimeout,
     SagaCompensated,
     Sagas,
     Unknown,
 )
 from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.log.base import LASTING_MS
+from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.locks import SagaLock, free_what_ended_sagas_held
+from syncpoint.saga.locks import SagaLock, release_ended_saga_locks
 
 NAME = "order/42"
 
@@ -27,7 +27,7 @@ async def is_held(coordinator: Coordinator) -> bool:
     try:
         async with coordinator.lock(NAME):
             return False
-    except LockNotTaken as refused:
+    except LockTimeout as refused:
         return "saga run" in refused.holder
 
 
@@ -75,9 +75,9 @@ async def test_a_saga_that_fails_gives_it_back_and_names_are_forgotten() -> None
             await run(0.0, True)  # type: ignore[misc]
         log = coordinator.engine().log
         (held,) = (await log.attempts("lock", "", 10)).values()
-        assert held.timeout_ms == LASTING_MS and len(seen) == 2
-        assert await free_what_ended_sagas_held(log)
-        assert not await free_what_ended_sagas_held(log), "no saga holds a lock any more"
+        assert held.timeout_ms == PERMANENT_TIMEOUT_MS and len(seen) == 2
+        assert await release_ended_saga_locks(log)
+        assert not await release_ended_saga_locks(log), "no saga holds a lock any more"
         (free,) = (await log.attempts("lock", "", 10)).values()
         assert free.timeout_ms == 0 and not await is_held(coordinator)
 
@@ -89,17 +89,17 @@ async def test_a_saga_that_cannot_have_it_is_told_by_whom() -> None:
         async with coordinator.lock(NAME):
             with pytest.raises(SagaCompensated, match="is held by process") as raised:
                 await run(0.0, False)  # type: ignore[misc]
-        assert isinstance(raised.value.__cause__, LockNotTaken)
+        assert isinstance(raised.value.__cause__, LockTimeout)
 
 
 async def test_a_step_that_is_called_again_finds_what_the_saga_has() -> None:
     async with Coordinator("memory:", cluster="a") as coordinator:
         engine = coordinator.engine()
-        holder = rules.holder_of(RunId(engine.draw()))
+        holder = rules.run_to_holder(RunId(engine.generate_id()))
         tickets = set()
         for _ in range(2):
-            wanted = taking.Taking(engine, NAME, holder, LASTING_MS)
-            tickets.add(await wanted.take(engine.loop.time()))
+            wanted = taking.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)
+            tickets.add(await wanted.acquire(engine.loop.time()))
         assert len(tickets) == 1
 
 

@@ -15,8 +15,8 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.memory import Memory
 from syncpoint.saga import loop
-from syncpoint.saga.dialogue import Raised, Returned
-from syncpoint.saga.replay import Run
+from syncpoint.saga.dialogue import FunctionRaised, FunctionReturned
+from syncpoint.saga.replay import FunctionRunner
 from tests.support.saga_runs import Played, definitions
 
 sagas = definitions()
@@ -33,7 +33,7 @@ def ordinary(what: str) -> str:
 
 
 def cause(played: Played) -> str:
-    assert isinstance(played.outcome, Raised)
+    assert isinstance(played.outcome, FunctionRaised)
     return f"{played.outcome.cause.error}: {played.outcome.cause.message}"
 
 
@@ -81,7 +81,7 @@ def test_who_waits_for_nothing_is_told() -> None:
 
 
 def test_who_never_waits_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "CALLBACKS_MAX", 1000)
+    monkeypatch.setattr(loop, "MAX_CALLBACKS", 1000)
 
     @sagas.saga
     async def impatient() -> None:
@@ -92,7 +92,7 @@ def test_who_never_waits_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_callback_that_calls_itself_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "CALLBACKS_MAX", 1000)
+    monkeypatch.setattr(loop, "MAX_CALLBACKS", 1000)
 
     @sagas.saga
     async def restless() -> None:
@@ -117,7 +117,7 @@ def test_a_step_that_is_not_awaited_is_waited_for(caplog: pytest.LogCaptureFixtu
     assert played.outcome is None
     assert "hasty() returned without awaiting work:" in caplog.text
     played.result("work", "done")
-    assert played.outcome == Returned(b'"not awaited: True"')
+    assert played.outcome == FunctionReturned(b'"not awaited: True"')
 
 
 def test_a_failure_that_nobody_looked_at_fails_the_saga() -> None:
@@ -210,7 +210,7 @@ def test_a_finished_run_is_gone_without_the_collector() -> None:
         played = Played(sagas, short)
         played.result("work", "a")
         played.result("work", "b")
-        assert played.outcome == Returned(b"null")
+        assert played.outcome == FunctionReturned(b"null")
         run = weakref.ref(played.run)
         del played
         assert run() is None
@@ -238,7 +238,7 @@ async def test_it_runs_on_a_thread_that_runs_another_loop() -> None:
     played = Played(sagas, reading)
     assert (asyncio.get_running_loop(), asyncio.current_task()) == (outer, task)
     played.result("work", "first")
-    assert played.outcome == Returned(b'"first"')
+    assert played.outcome == FunctionReturned(b'"first"')
     assert closed == ["here"], "the other loop does not end this one's generators"
     await asyncio.sleep(0)
 
@@ -262,7 +262,7 @@ def test_an_ordinary_function_does_one_step_at_a_time() -> None:
     assert played.result("ordinary", "a") == ["sleep(60)"]
     assert played.wake(60) == ["work(b)"]
     played.failed("work")
-    assert played.outcome == Returned(b'"a, OSError: gone, 14:20"')
+    assert played.outcome == FunctionReturned(b'"a, OSError: gone, 14:20"')
     threads[0].join(10)
     assert not threads[0].is_alive()
 
@@ -307,7 +307,7 @@ def test_thousands_run_at_a_time() -> None:
     for number, played in enumerate(running):
         played.result("work", str(number))
     assert [played.outcome for played in running] == [
-        Returned(f'"{number}"'.encode()) for number in range(3000)
+        FunctionReturned(f'"{number}"'.encode()) for number in range(3000)
     ]
 
 
@@ -322,7 +322,7 @@ def test_what_a_function_may_ask_is_not_for_others() -> None:
 
 
 def test_the_loop_is_never_current_outside() -> None:
-    assert not isinstance(asyncio._get_running_loop(), Run)
+    assert not isinstance(asyncio._get_running_loop(), FunctionRunner)
 
 
 @pytest.mark.parametrize("face", ["asynchronous", "blocking"])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint import ConfigurationError, SagaCompensated, Sagas, State, TransactionError
+from syncpoint import ConfigurationError, SagaCompensated, Sagas, SagaState, TransactionError
 from tests.unit.ordering import Order, Shop, SoldOut, until
 
 
@@ -55,7 +55,7 @@ async def test_a_version_is_a_number(shop: Shop, name: Any, newest: Any) -> None
     handle = await order.start()
     with pytest.raises(SagaCompensated, match="a whole number from 1 on"):
         await handle.result()
-    assert await handle.status() is State.COMPENSATED
+    assert await handle.status() is SagaState.COMPENSATED
 
 
 async def test_a_sleep_may_last_for_ever(shop: Shop) -> None:

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.saga.definition import Definitions, refuse_sagas_of_one_name
+from syncpoint.saga.definition import SagaRegistry, check_unique_saga_names
 from tests.support.saga_runs import Played, definitions
 
 
 @pytest.fixture
-def sagas() -> Definitions:
+def sagas() -> SagaRegistry:
     return definitions()
 
 
@@ -22,7 +22,7 @@ async def reserve(order: str) -> None: ...
 async def release(order: str) -> None: ...
 
 
-def test_two_functions_of_one_name(sagas: Definitions) -> None:
+def test_two_functions_of_one_name(sagas: SagaRegistry) -> None:
     sagas.step(harmless=True)(reserve)
     sagas.step(harmless=True)(reserve)  # the same one again, as when a module is loaded again
     with pytest.raises(ConfigurationError, match=r"two functions are named reserve.*name="):
@@ -31,7 +31,7 @@ def test_two_functions_of_one_name(sagas: Definitions) -> None:
     assert list(sagas.steps) == ["reserve", "reserve again"]
 
 
-def refund_at(sagas: Definitions, bank: str) -> Any:
+def refund_at(sagas: SagaRegistry, bank: str) -> Any:
     @sagas.step(harmless=True)
     async def refund(cents: int) -> str:
         return f"{bank} refunded {cents}"
@@ -39,7 +39,7 @@ def refund_at(sagas: Definitions, bank: str) -> Any:
     return refund
 
 
-def test_a_function_that_defines_a_step_is_called_twice(sagas: Definitions) -> None:
+def test_a_function_that_defines_a_step_is_called_twice(sagas: SagaRegistry) -> None:
     visa, paypal = refund_at(sagas, "visa"), refund_at(sagas, "paypal")
 
     @sagas.saga
@@ -52,7 +52,7 @@ def test_a_function_that_defines_a_step_is_called_twice(sagas: Definitions) -> N
     assert "Give each a name=... of its own" in refused
 
 
-def test_a_saga_that_another_has_replaced_cannot_be_started(sagas: Definitions) -> None:
+def test_a_saga_that_another_has_replaced_cannot_be_started(sagas: SagaRegistry) -> None:
     def define() -> Any:
         @sagas.saga
         async def order() -> None: ...
@@ -65,13 +65,13 @@ def test_a_saga_that_another_has_replaced_cannot_be_started(sagas: Definitions) 
             call()
 
 
-def test_two_sagas_objects_have_a_saga_of_one_name(sagas: Definitions) -> None:
+def test_two_sagas_objects_have_a_saga_of_one_name(sagas: SagaRegistry) -> None:
     async def order() -> None: ...
 
     others = definitions()
     sagas.saga(order)
     others.saga(name="another order")(order)
-    refuse_sagas_of_one_name([sagas, others, "another companion"])
+    check_unique_saga_names([sagas, others, "another companion"])
     others.saga(order)
     with pytest.raises(ConfigurationError, match=r"have a saga order, .*make one `Sagas\("):
-        refuse_sagas_of_one_name([sagas, others])
+        check_unique_saga_names([sagas, others])

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
-from syncpoint.saga.dialogue import Returned
+from syncpoint.saga.dialogue import FunctionReturned
 from syncpoint.saga.options import StepOptions
 from syncpoint.testing import Memory
 from tests.support.saga_runs import Played, definitions
@@ -106,7 +106,7 @@ def test_the_page_has_the_defaults_of_the_options() -> None:
     run(DEFAULTS, names)
     told = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \| [A-Z]", TEXT, re.MULTILINE))
     plain = StepOptions()
-    assert told["attempts"] == str(plain.kind(compensatable=True).attempts)
+    assert told["attempts"] == str(plain.to_policy(compensatable=True).attempts)
     assert told["backoff"] == str(plain.backoff)
     assert plain.timeout is plain.compensation_attempts is None
     assert set(told) - {"name"} <= set(StepOptions.__struct_fields__)
@@ -118,7 +118,7 @@ def test_the_example_with_a_deadline(shown: dict[str, Any]) -> None:
     assert played.asked == ["sleep(3600)", "ask_price(a)", "ask_price(b)"]
     played.result("ask_price", 3)
     assert played.result("ask_price", 4) == ["no sleep"]
-    assert played.outcome == Returned(b"7")
+    assert played.outcome == FunctionReturned(b"7")
     late = Played(shown["sagas"], shown["quote"], order)
     assert late.wake(3600) == ["give up ask_price", "give up ask_price"]
     assert late.given_up("ask_price") == [f"remind({order})"]
@@ -143,7 +143,7 @@ def test_an_ordinary_function(shown: dict[str, Any]) -> None:
     played = Played(shown["sagas"], shown["quote_one"], "a")
     assert played.wake(60) == ["asking(a)"]
     played.result("asking", 5)
-    assert played.outcome == Returned(b"5")
+    assert played.outcome == FunctionReturned(b"5")
 
 
 def test_a_changed_function(shown: dict[str, Any]) -> None:
@@ -151,5 +151,5 @@ def test_a_changed_function(shown: dict[str, Any]) -> None:
     old, new = (Played(shown["sagas"], shown["quote_with_gift"], order) for _ in range(2))
     assert old.result("ask_price", 5) == new.result("ask_price", 5) == ["version(gift, 1)"]
     old.versions(0)
-    assert old.outcome == Returned(b"5")
+    assert old.outcome == FunctionReturned(b"5")
     assert new.versions(1) == ["ask_price(gift)"]

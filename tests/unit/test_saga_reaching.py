@@ -323,7 +323,7 @@ async def test_a_saga_that_is_under_way_is_kept(charged: list[str], held: str) -
     async with shop.coordinator:
         await order.with_id("order-1").start("ada")
         await until(lambda: held in shop.did)
-        shop.sagas.engine().end(TransactionError("crash"))
+        shop.sagas.engine().abort(TransactionError("crash"))
     ways[0] = by_requests
     shop.held[held].set()
     async with shop.coordinator:

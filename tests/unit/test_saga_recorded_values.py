@@ -13,7 +13,7 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
-from syncpoint import AnotherRequest, Coordinator, Sagas, State, TransactionError
+from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
 from syncpoint.saga import event_values, shapes
 from syncpoint.testing import QUICK
 from tests.unit.ordering import until
@@ -95,7 +95,7 @@ async def test_event_that_was_set_aside_can_be_corrected_under_its_key(log):
         for _ in range(2):
             await worker.sagas.send("s", "approved", {"by": "ada"}, key="k")
         await worker.wait_for("close")
-        with pytest.raises(AnotherRequest):
+        with pytest.raises(IdempotencyKeyConflict):
             await worker.sagas.send("s", "approved", {"by": "bob"}, key="k")
     assert [approval.by for approval in worker.seen] == ["ada!"]
 
@@ -131,7 +131,7 @@ def test_typed_event_arrives_as_it_was_sent(event_type, value):
     ],
 )
 def test_schema_check_agrees_with_pydantic(value, reason):
-    misfit = shapes.misfit(shapes.shape_of(Approval), value)
+    misfit = shapes.explain_schema_violation(shapes.encode_schema(Approval), value)
     assert reason in misfit and bool(misfit) == bool(reason)
 
 
@@ -197,7 +197,7 @@ async def test_old_worker_leaves_a_saga_with_an_unknown_field(log, library, sour
         values = {"event": new.order, "JSON event": {"cents": 5000, "voucher": 2000}}
         await old.sagas.send("s", "go", values.get(source))
         await until(lambda: "the field `voucher` is not defined here" in caplog.text)
-        assert await old.sagas.handle("s").status() is State.RUNNING
+        assert await old.sagas.handle("s").status() is SagaState.RUNNING
         async with newer.coordinator:
             await newer.sagas.handle("s").result()
     assert (old.charged, newer.charged) == ([], [3000])

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
-from syncpoint.saga.dialogue import Raised, Refused, Returned, Woken
-from syncpoint.saga.model import Cause, Result, StepId
+from syncpoint.saga.dialogue import FunctionRaised, FunctionReturned, StepRejected, TimerElapsed
+from syncpoint.saga.model import CompensationCause, StepId, StepResult
 from tests.support.saga_runs import BEGAN_MS, Played, definitions
 
 sagas = definitions()
@@ -41,7 +41,7 @@ def test_steps_one_after_the_other() -> None:
     assert played.result("book", "Roma") == ["book(taxi to Roma)"]
     assert played.outcome is None
     assert played.result("book", "Luigi") == []
-    assert played.outcome == Returned(b'"Luigi"')
+    assert played.outcome == FunctionReturned(b'"Luigi"')
 
 
 def test_parallel_steps_are_asked_for_together_and_answered_one_by_one() -> None:
@@ -60,7 +60,7 @@ def test_parallel_steps_are_asked_for_together_and_answered_one_by_one() -> None
     assert played.result("book", "b2") == ["ship(b2)"]
     assert played.result("ship", "a3") == []
     played.result("ship", "b3")
-    assert played.outcome == Returned(b'["a3","b3"]')
+    assert played.outcome == FunctionReturned(b'["a3","b3"]')
 
 
 def test_equal_calls_are_told_apart_by_their_order() -> None:
@@ -83,7 +83,7 @@ def test_what_a_step_declares_comes_as_itself() -> None:
 
     played = Played(sagas, careful)
     played.declared("book", SoldOut("yesterday"))
-    assert played.outcome == Returned(b'"sold out: yesterday"')
+    assert played.outcome == FunctionReturned(b'"sold out: yesterday"')
 
 
 def test_any_other_exception_comes_by_its_name_and_text() -> None:
@@ -93,7 +93,7 @@ def test_any_other_exception_comes_by_its_name_and_text() -> None:
 
     played = Played(sagas, careless)
     played.failed("book", "ValueError", "no such room")
-    assert played.outcome == Raised(Cause("ValueError", "no such room"))
+    assert played.outcome == FunctionRaised(CompensationCause("ValueError", "no such room"))
 
 
 def test_a_declared_error_that_ends_the_saga_can_be_rebuilt_for_its_caller() -> None:
@@ -104,7 +104,7 @@ def test_a_declared_error_that_ends_the_saga_can_be_rebuilt_for_its_caller() -> 
 
     played = Played(sagas, careless)
     played.declared("book", SoldOut("yesterday"))
-    assert isinstance(played.outcome, Raised)
+    assert isinstance(played.outcome, FunctionRaised)
     cause = played.outcome.cause
     assert (cause.error, cause.message, cause.step) == ("SoldOut", "yesterday", "book")
     assert isinstance(sagas.steps["book"].errors.decode(cause.value), SoldOut)
@@ -125,7 +125,7 @@ def test_the_first_of_several_is_enough() -> None:
     for _ in range(7):
         assert played.outcome is None, "it goes on when all of them are undone"
         played.given_up("book")
-    assert played.outcome == Returned(b'"won"')
+    assert played.outcome == FunctionReturned(b'"won"')
 
 
 def test_as_completed_begins_in_the_order_of_its_list() -> None:
@@ -137,9 +137,9 @@ def test_as_completed_begins_in_the_order_of_its_list() -> None:
     played = Played(sagas, all_of_them)
     assert played.asked == [f"book({chr(97 + number)})" for number in range(20)]
     for number in reversed(range(20)):
-        result = Result(sagas.steps["book"].result.encode(chr(97 + number)))
+        result = StepResult(sagas.steps["book"].result.encode(chr(97 + number)))
         played.answer(list(played.open)[number], result)
-    assert played.outcome == Returned(b'"tsrqponmlkjihgfedcba"')
+    assert played.outcome == FunctionReturned(b'"tsrqponmlkjihgfedcba"')
 
 
 def test_as_completed_is_refused_where_the_order_is_lost() -> None:
@@ -154,7 +154,7 @@ def test_as_completed_is_refused_where_the_order_is_lost() -> None:
                 call.close()
 
     outcome = Played(sagas, generated).outcome
-    assert isinstance(outcome, Raised)
+    assert isinstance(outcome, FunctionRaised)
     if sys.version_info < (3, 12):  # asyncio itself takes no generator there
         assert outcome.cause.error == "TypeError"
     else:
@@ -179,7 +179,7 @@ def test_a_failed_sibling_gives_the_others_up() -> None:
     played.given_up("book")
     assert played.outcome is None, "the retriable step holds the cancellation back"
     played.result("ship", "b")
-    assert played.outcome == Returned(b"\"(StepFailed('OSError', 'gone'),)\"")
+    assert played.outcome == FunctionReturned(b"\"(StepFailed('OSError', 'gone'),)\"")
 
 
 def test_a_timeout_gives_its_step_up_before_it_is_raised() -> None:
@@ -197,11 +197,11 @@ def test_a_timeout_gives_its_step_up_before_it_is_raised() -> None:
     assert played.wake(60) == ["give up book"]
     assert played.outcome is None
     played.given_up("book")
-    assert played.outcome == Returned(b'"too late"')
+    assert played.outcome == FunctionReturned(b'"too late"')
 
     in_time = Played(sagas, patient)
     assert in_time.result("book", "a") == ["no sleep"]
-    assert in_time.outcome == Returned(b'"in time"')
+    assert in_time.outcome == FunctionReturned(b'"in time"')
 
 
 def test_a_step_that_cannot_be_given_up_returns_after_the_timeout() -> None:
@@ -213,7 +213,7 @@ def test_a_step_that_cannot_be_given_up_returns_after_the_timeout() -> None:
     played = Played(sagas, patient)
     assert played.wake(60) == ["give up ship"]
     played.result("ship", "arrived")
-    assert played.outcome == Returned(b'"arrived"')
+    assert played.outcome == FunctionReturned(b'"arrived"')
 
 
 def test_wait_for_gives_up_too() -> None:
@@ -227,7 +227,7 @@ def test_wait_for_gives_up_too() -> None:
     played = Played(sagas, patient)
     assert played.wake(5) == ["give up book"]
     played.given_up("book")
-    assert played.outcome == Returned(b'"too late"')
+    assert played.outcome == FunctionReturned(b'"too late"')
 
 
 def test_events_locks_and_queues() -> None:
@@ -253,7 +253,7 @@ def test_events_locks_and_queues() -> None:
     assert played.result("book", "a") == ["book(b)"]
     assert played.result("book", "b") == ["ship(c)"]
     played.result("ship", "c")
-    assert played.outcome == Returned(b'["a","c"]')
+    assert played.outcome == FunctionReturned(b'["a","c"]')
 
 
 def test_the_clock_is_that_of_the_last_answer() -> None:
@@ -272,8 +272,10 @@ def test_the_clock_is_that_of_the_last_answer() -> None:
     played.result("book", "a")
     (sleep,) = played.open
     played.now_ms = BEGAN_MS  # another machine, whose clock is behind
-    played.answer(sleep, Woken())
-    assert played.outcome == Returned(b"[0.0,2.0,5.0]"), "a sleep is never shorter than asked for"
+    played.answer(sleep, TimerElapsed())
+    assert played.outcome == FunctionReturned(b"[0.0,2.0,5.0]"), (
+        "a sleep is never shorter than asked for"
+    )
 
 
 def test_chance_is_the_same_for_one_run_and_another_for_the_next() -> None:
@@ -283,7 +285,7 @@ def test_chance_is_the_same_for_one_run_and_another_for_the_next() -> None:
 
     first, again, other = (Played(sagas, lottery, run=run).outcome for run in ("1", "1", "2"))
     assert first == again != other
-    assert isinstance(first, Returned)
+    assert isinstance(first, FunctionReturned)
     assert len(set(first.value.split(b","))) == 4
 
 
@@ -313,7 +315,7 @@ def test_an_answer_that_nobody_waits_for_is_a_bug() -> None:
 
     played = Played(sagas, one)
     with pytest.raises(ProtocolError, match="does not wait for sleep:0"):
-        played.run.answer(StepId("sleep:0"), Woken(), BEGAN_MS)
+        played.run.resume(StepId("sleep:0"), TimerElapsed(), BEGAN_MS)
 
 
 def test_a_refused_step_is_told_to_the_function() -> None:
@@ -323,5 +325,5 @@ def test_a_refused_step_is_told_to_the_function() -> None:
             await ship("a")
 
     played = Played(sagas, early)
-    played.answer(next(iter(played.open)), Refused("ship() comes after the pivot"))
-    assert played.outcome == Returned(b"null")
+    played.answer(next(iter(played.open)), StepRejected("ship() comes after the pivot"))
+    assert played.outcome == FunctionReturned(b"null")

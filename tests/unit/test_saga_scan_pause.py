@@ -31,7 +31,7 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
 
             with monkeypatch.context() as patch:
                 patch.setattr(members, "alive", alive_after_heartbeat)
-                patch.setattr(saga_engine, "until_one_dies", record_pause)
+                patch.setattr(saga_engine, "wait_for_member_failure", record_pause)
                 await until(lambda: len(scans) >= 2)
         owner.held["reserve"].set()
-    assert scans[1] < LIVENESS_WAIT * saga_engine.PAUSE_TIMES / 2
+    assert scans[1] < LIVENESS_WAIT * saga_engine.POLL_DELAY_FACTOR / 2

@@ -17,9 +17,9 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.saga import codec
 from syncpoint.saga import engine as saga_engine
-from syncpoint.saga.journals import service_of
-from syncpoint.saga.program import _program_of
-from syncpoint.saga.service import Program, Service, why_another
+from syncpoint.saga.journals import get_service
+from syncpoint.saga.program import _locate_function
+from syncpoint.saga.service import LocalProgram, ServiceIdentity, explain_foreign
 from tests.unit.ordering import Order, Shop, until
 
 BOTH = (("orders", "events"), ("payments", "events"))
@@ -67,10 +67,10 @@ RELEASES = (
 )
 
 
-def service(text: str) -> Service:
+def service(text: str) -> ServiceIdentity:
     program, slash, rest = text.partition(" /")
     file, _, host = rest.partition(" ")
-    return Service("", program, slash.strip() + file, (), host)
+    return ServiceIdentity("", program, slash.strip() + file, (), host)
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -80,37 +80,39 @@ def test_what_is_known_of_programs_tells_them_apart(case: str) -> None:
     def text(file: str) -> bytes | None:
         return next((found for start, found in files.items() if file.startswith(start)), None)
 
-    ours = Program(service(here), ("place",), text)
-    assert (why_another(service(theirs), ours) == "") is bool(is_ours)
+    ours = LocalProgram(service(here), ("place",), text)
+    assert (explain_foreign(service(theirs), ours) == "") is bool(is_ours)
 
 
 @pytest.mark.parametrize(("one", "other"), RELEASES)
 def test_the_folder_of_the_next_release_is_the_same_service(one: str, other: str) -> None:
     theirs, here = (service(f"main /srv/{folder}/main.py") for folder in (one, other))
-    assert why_another(theirs, Program(here, ("place",), str.encode)) == ""
+    assert explain_foreign(theirs, LocalProgram(here, ("place",), str.encode)) == ""
     theirs = service("main /srv/billing/main.py")
-    assert "its file stands" in why_another(theirs, Program(here, ("place",), str.encode))
+    assert "its file stands" in explain_foreign(theirs, LocalProgram(here, ("place",), str.encode))
 
 
 def test_names_and_participants_decide_before_places() -> None:
-    def why(theirs: Service, here: Service, *formerly: str) -> str:
-        return why_another(theirs, Program(here, ("place",), lambda _: None, formerly))
+    def why(theirs: ServiceIdentity, here: ServiceIdentity, *formerly: str) -> str:
+        return explain_foreign(theirs, LocalProgram(here, ("place",), lambda _: None, formerly))
 
-    one, other = (Service("", "main", "/app/main.py", each) for each in BOTH)
+    one, other = (ServiceIdentity("", "main", "/app/main.py", each) for each in BOTH)
     assert why(one, other) == "it has other participants: events, orders"
     assert why(one, other, "/app/main.py") == ""
-    assert why(one, Service("", "main", "/app/main.py", (*BOTH[0], "audit"))) == ""
-    billing = Service("billing", "a", "/a.py", BOTH[0])
-    assert why(billing, Service("billing", "b", "/b.py", BOTH[1])) == ""
-    assert why(billing, Service("stock", "a", "/a.py", BOTH[0])) == "it has another name"
-    assert why(billing, Service("stock", "a", "/a.py", BOTH[0]), "billing") == ""
-    assert why(Service("", "a", "/a.py", BOTH[0]), billing) == "", "it has got its name since"
+    assert why(one, ServiceIdentity("", "main", "/app/main.py", (*BOTH[0], "audit"))) == ""
+    billing = ServiceIdentity("billing", "a", "/a.py", BOTH[0])
+    assert why(billing, ServiceIdentity("billing", "b", "/b.py", BOTH[1])) == ""
+    assert why(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0])) == "it has another name"
+    assert why(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0]), "billing") == ""
+    assert why(ServiceIdentity("", "a", "/a.py", BOTH[0]), billing) == "", (
+        "it has got its name since"
+    )
 
 
 async def test_named_services_never_meet(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(saga_engine, "FOREIGN_SECONDS", 0)
+    monkeypatch.setattr(saga_engine, "FOREIGN_WARNING_DELAY", 0)
     log = "memory:two-services"
     billing, stock = Shop(log, "billing"), Shop(log, "stock")
     billing.held["charge"] = asyncio.Event()  # for ever
@@ -140,13 +142,13 @@ async def test_what_an_older_process_has_begun_belongs_to_the_service_with_its_f
     shop = Shop("memory:older", "billing")
     async with shop.coordinator:
         engine = shop.sagas.engine()
-        run = RunId(engine.engine.draw())
+        run = RunId(engine.engine.generate_id())
         arguments, digest = shop.place_order.parameters.encode((Order("ada"),), {})
-        body = codec.encode_start(codec.Body(arguments, digest), run=run)
+        body = codec.encode_start(codec.SagaStartRecord(arguments, digest), run=run)
         await engine.journal.start_saga(SagaStart("order-42", run, "place_order", body))
         assert await shop.place_order.with_id("order-42")(Order("ada")) == "receipt for 1.5 kg"
         found = await engine.journal.find_saga("order-42")
-        assert found is not None and found.start.run == run and service_of(found) is None
+        assert found is not None and found.start.run == run and get_service(found) is None
 
 
 async def test_an_id_of_another_service_without_a_name_is_refused(
@@ -154,10 +156,12 @@ async def test_an_id_of_another_service_without_a_name_is_refused(
 ) -> None:
     log = "memory:without-names"
     one, other = Shop(log), Shop(log)
-    monkeypatch.setattr("syncpoint.saga.program._program_of", lambda _: ("python -c … A", ""))
+    monkeypatch.setattr("syncpoint.saga.program._locate_function", lambda _: ("python -c … A", ""))
     async with one.coordinator, other.coordinator:
         await one.place_order.with_id("order-42")(Order("ada"))
-        monkeypatch.setattr("syncpoint.saga.program._program_of", lambda _: ("python -c … B", ""))
+        monkeypatch.setattr(
+            "syncpoint.saga.program._locate_function", lambda _: ("python -c … B", "")
+        )
         with pytest.raises(TransactionError, match=r"started by python -c … A, and this is .* B"):
             await other.place_order.with_id("order-42")(Order("ada"))
     assert other.did == []
@@ -193,7 +197,7 @@ def test_a_service_has_a_name_that_can_be_shown(name: str) -> None:
 
 
 def test_a_damaged_start_names_no_service() -> None:
-    assert service_of(SagaRun(SagaStart("17", RunId("run"), "place", b"damaged"))) is None
+    assert get_service(SagaRun(SagaStart("17", RunId("run"), "place", b"damaged"))) is None
 
 
 @pytest.mark.parametrize(
@@ -217,4 +221,4 @@ def test_a_program_is_known_by_how_it_was_started(
     module.__spec__ = ModuleSpec(spec, None) if spec else None
     monkeypatch.setitem(sys.modules, "__main__", module)
     monkeypatch.setattr(sys, "orig_argv", ["python", *arguments.split()])
-    assert _program_of(place) == (program, file or "")
+    assert _locate_function(place) == (program, file or "")

@@ -16,7 +16,7 @@ import pytest
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.saga import calling
 from syncpoint.saga.journals import read_entries
-from syncpoint.saga.model import Entry, Failed, Parked, Retried
+from syncpoint.saga.model import AttemptFailed, AttemptRetried, JournalEntry, SagaParked
 from syncpoint.testing import QUICK, saga_clock
 from tests.unit.ordering import until
 
@@ -40,7 +40,7 @@ def threads(name: str) -> int:
     return sum(each.name.startswith(name) for each in threading.enumerate())
 
 
-async def journal(sagas: Sagas, saga: str) -> list[Entry]:
+async def journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
     found = await sagas.engine().journal.find_saga(saga)
     assert found is not None
     return await read_entries(sagas.engine().journal, found.start.run)
@@ -63,7 +63,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
 
 async def test_a_wide_saga_runs_few_steps_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.saga.threads.PATIENCE_SECONDS", 600.0)
+    monkeypatch.setattr("syncpoint.saga.threads.INITIAL_STALL_TIMEOUT", 600.0)
     coordinator, sagas = service()
     at_work, most, counting = 0, 0, threading.Lock()
 
@@ -162,7 +162,9 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
         await asyncio.to_thread(nap.with_id("nap").start, 21)
         await until(lambda: before.engine().drivers)
         [driver] = before.engine().drivers.values()
-        await until(lambda: any(each.has_ended for each in driver.core.course.steps.values()))
+        await until(
+            lambda: any(each.has_ended for each in driver.machine.journal_state.steps.values())
+        )
     nap = define(after)
     with no_threads(monkeypatch) as refused:
         await second.open()
@@ -170,7 +172,7 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
     handle = await asyncio.to_thread(nap.with_id("nap").start, 21)
     assert await asyncio.to_thread(handle.result) == 42
     entries = await journal(after, "nap")
-    assert not [event for each in entries for event in each.events if isinstance(event, Parked)]
+    assert not [event for each in entries for event in each.events if isinstance(event, SagaParked)]
     assert undone == []
     await second.close()
 
@@ -230,15 +232,15 @@ async def test_what_is_short_for_a_moment_is_no_failure(
     with pytest.raises(SagaCompensated, match="no hotel"):
         await travel.with_id("trip")(3)
     events = [event for each in await journal(sagas, "trip") for event in each.events]
-    assert not [each for each in events if isinstance(each, Failed | Parked)]
-    assert len([each for each in events if isinstance(each, Retried)]) == 4 * transactional
+    assert not [each for each in events if isinstance(each, AttemptFailed | SagaParked)]
+    assert len([each for each in events if isinstance(each, AttemptRetried)]) == 4 * transactional
     assert left == {"book": -1, "cancel": -1}
 
 
 async def test_what_stays_short_counts_in_the_end(
     sagas: Sagas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calling, "SHORT_MOST", 3)
+    monkeypatch.setattr(calling, "MAX_SHORTAGE_RETRIES", 3)
     calls = []
 
     @sagas.step(harmless=True, backoff=0.001)
@@ -275,4 +277,4 @@ async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
 
 
 def test_a_step_that_has_failed_for_days_is_tried_again() -> None:
-    assert [calling.pause_before(0.5, failures) for failures in (1, 2, 4, 9000)] == [0.5, 1, 4, 30]
+    assert [calling.backoff_delay(0.5, failures) for failures in (1, 2, 4, 9000)] == [0.5, 1, 4, 30]

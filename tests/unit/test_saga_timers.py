@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 from tests.support.saga_deploys import DAY, Deploys, script
 
 TRIAL = 30 * DAY
@@ -110,7 +110,7 @@ async def test_compatible_timer_change_keeps_the_end_of_the_trial(change):
         await deploy.advance(TRIAL - 2 * DAY - 60)
         assert "charge" not in deploys.calls
         await deploy.advance(120)
-        assert (await deploy.course()).state is State.COMPLETED
+        assert (await deploy.course()).state is SagaState.COMPLETED
     assert "expired" not in deploys.calls
     assert len(deploys.calls) == len(set(deploys.calls))
 
@@ -162,7 +162,7 @@ async def test_event_sent_during_an_outage_is_judged_by_its_recorded_time(wait, 
     await deploys.run(body, timeout=timeout)
     await deploys.send("accepted", after=sent_after)
     course = await deploys.run(body, after=DAY, timeout=timeout)
-    assert course.state is (State.COMPLETED if calls else State.COMPENSATED)
+    assert course.state is (SagaState.COMPLETED if calls else SagaState.COMPENSATED)
     assert deploys.calls == calls
 
 
@@ -170,13 +170,13 @@ async def test_timely_event_completes_a_saga_without_a_pivot():
     deploys = Deploys()
     await deploys.run(wait_for_event, timeout=60)
     await deploys.send("accepted", after=59)
-    assert (await deploys.run(wait_for_event, after=DAY, timeout=60)).state is State.COMPLETED
+    assert (await deploys.run(wait_for_event, after=DAY, timeout=60)).state is SagaState.COMPLETED
 
 
 async def test_passed_deadline_starts_no_pivot_after_a_sleep():
     deploys = Deploys()
     await deploys.run(script(5), timeout=60)
-    assert (await deploys.run(script(5), after=61, timeout=60)).state is State.COMPENSATED
+    assert (await deploys.run(script(5), after=61, timeout=60)).state is SagaState.COMPENSATED
     assert deploys.calls == []
 
 
@@ -209,7 +209,7 @@ async def test_timeout_that_expired_during_an_outage_starts_no_pivot(parts, call
     await deploys.run(body)
     await deploys.send("accepted", after=1)
     await deploys.run(body, after=DAY)
-    assert (await deploys.run(body, TRIAL + 1)).state is State.COMPLETED
+    assert (await deploys.run(body, TRIAL + 1)).state is SagaState.COMPLETED
     assert deploys.calls == calls
 
 
@@ -221,7 +221,7 @@ async def test_overdue_timeout_of_another_task_does_not_prevent_the_pivot():
     deploys = Deploys()
     await deploys.run(body)
     await deploys.run(body, after=DAY)
-    assert (await deploys.run(body, TRIAL + 1)).state is State.COMPLETED
+    assert (await deploys.run(body, TRIAL + 1)).state is SagaState.COMPLETED
     assert deploys.calls == ["charge"]
 
 

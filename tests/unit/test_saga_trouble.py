@@ -11,8 +11,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, SagaCompensated
-from syncpoint.saga.events import Stop
-from syncpoint.saga.model import State
+from syncpoint.saga.events import CancelOperation
+from syncpoint.saga.model import SagaState
 from syncpoint.testing import QUICK
 from tests.unit.ordering import Order, Shop, until
 
@@ -63,8 +63,10 @@ async def test_a_thread_ends_before_its_step_is_undone(shop: Shop, timeout: floa
 
     handle = await travel.start("ada")
     [driver] = sagas.engine().drivers.values()
-    steps = driver.core.course.steps
-    await until(lambda: any(isinstance(step.work.out, Stop) for step in steps.values()))
+    steps = driver.machine.journal_state.steps
+    await until(
+        lambda: any(isinstance(step.forward.in_flight, CancelOperation) for step in steps.values())
+    )
     await asyncio.sleep(0.05)  # in which it would be undone if nobody waited for the thread
     may_go_on.set()
     with pytest.raises(SagaCompensated):
@@ -139,7 +141,9 @@ async def test_a_parked_saga_that_is_sent_back_is_waited_for() -> None:
     async with coordinator:
         await named.start("ada")
         engine = sagas.engine()
-        await until(lambda: any(each.core.course.steps for each in engine.drivers.values()))
+        await until(
+            lambda: any(each.machine.journal_state.steps for each in engine.drivers.values())
+        )
     version = 2
     async with coordinator:
         handle = await named.start("ada")
@@ -148,7 +152,7 @@ async def test_a_parked_saga_that_is_sent_back_is_waited_for() -> None:
         ):
             await handle.result()
         await handle.cancel("the function has changed")
-        assert await handle.status() is State.COMPENSATING
+        assert await handle.status() is SagaState.COMPENSATING
         with pytest.raises(SagaCompensated, match="the function has changed"):
             await handle.result()
     assert undone == [1]
@@ -173,7 +177,9 @@ async def test_an_exception_at_replay_is_told() -> None:
     async with coordinator:
         await quote.with_id("one").start("ada")
         engine = sagas.engine()
-        await until(lambda: any(each.core.course.steps for each in engine.drivers.values()))
+        await until(
+            lambda: any(each.machine.journal_state.steps for each in engine.drivers.values())
+        )
     is_new = True
     async with coordinator:
         handle = await quote.with_id("one").start("ada")

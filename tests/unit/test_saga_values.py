@@ -22,11 +22,11 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.saga.carried import text_of
-from syncpoint.saga.objects import Objects
-from syncpoint.saga.raised import Declared, cause_of, failure_of
+from syncpoint.saga.carried import safe_str
+from syncpoint.saga.objects import InstanceRegistry
+from syncpoint.saga.raised import DeclaredErrorCodec, to_cause, to_step_failure
 from syncpoint.saga.signature import RecordedFunction
-from syncpoint.saga.values import VALUE_BYTES_MAX, Value, digest
+from syncpoint.saga.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
 
 
 class Colour(Enum):
@@ -101,7 +101,7 @@ ORDER = Order(
     ids=str,
 )
 def test_what_can_be_recorded_comes_back(kind: Any, value: object) -> None:
-    recorded = Value(kind, "the value")
+    recorded = RecordedValueCodec(kind, "the value")
     again = recorded.decode(recorded.encode(value))
     assert (type(again), again) == (type(value), value)
 
@@ -109,7 +109,7 @@ def test_what_can_be_recorded_comes_back(kind: Any, value: object) -> None:
 @pytest.mark.parametrize("kind", [asyncio.Event, list[Item | Order], str | bytes])
 def test_types_that_cannot_be_recorded_are_told_at_once(kind: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"^the value cannot be recorded: .*dataclasses"):
-        Value(kind, "the value")
+        RecordedValueCodec(kind, "the value")
 
 
 @pytest.mark.parametrize(
@@ -119,12 +119,12 @@ def test_types_that_cannot_be_recorded_are_told_at_once(kind: Any) -> None:
         (float, float("nan"), "Expected `float`, got `null`"),
         (Any, ORDER, "annotate Order"),
         (Item, msgspec.structs.replace, "plain values"),
-        (str, "x" * VALUE_BYTES_MAX, f"at most {VALUE_BYTES_MAX}: pass an id"),
+        (str, "x" * MAX_VALUE_BYTES, f"at most {MAX_VALUE_BYTES}: pass an id"),
     ],
 )
 def test_what_would_be_lost_is_refused(kind: Any, value: object, why: str) -> None:
     with pytest.raises(TransactionError, match=r"^the value(, a|  ?has)") as refused:
-        Value(kind, "the value").encode(value)
+        RecordedValueCodec(kind, "the value").encode(value)
     assert why in str(refused.value)
 
 
@@ -162,17 +162,17 @@ class Box(Place):
 )
 def test_what_would_be_lost_inside_is_refused_too(kind: Any, value: object, lost: str) -> None:
     with pytest.raises(TransactionError, match=lost):
-        Value(kind, "the value").encode(value)
+        RecordedValueCodec(kind, "the value").encode(value)
 
     async def give(value: kind) -> None: ...
 
     with pytest.raises(TransactionError, match=rf"argument 'value' of give\(\).*{lost}"):
-        RecordedFunction(give, Objects()).parameters.encode((value,), {})
+        RecordedFunction(give, InstanceRegistry()).parameters.encode((value,), {})
 
 
 def test_a_set_may_come_back_in_another_order() -> None:
     places = {Place(number) for number in range(50)}
-    recorded = Value(set[Place], "the places")
+    recorded = RecordedValueCodec(set[Place], "the places")
     assert recorded.decode(recorded.encode(places)) == places
 
 
@@ -180,7 +180,7 @@ async def place(order: Order, urgent: bool = False, *, to: Address | None = None
 
 
 def test_arguments_are_recorded_by_name() -> None:
-    parameters = RecordedFunction(place, Objects()).parameters
+    parameters = RecordedFunction(place, InstanceRegistry()).parameters
     data, _ = parameters.encode((ORDER,), {"to": Address(street="Main")})
     assert set(msgspec.json.decode(data)) == {"order", "urgent", "to"}
     assert parameters.decode(data) == ([ORDER, False], {"to": Address(street="Main")})
@@ -200,17 +200,17 @@ def test_a_wrong_call_names_its_argument(
     args: tuple[Any, ...], kwargs: dict[str, Any], kind: type[Exception], why: str
 ) -> None:
     with pytest.raises(kind, match=why):
-        RecordedFunction(place, Objects()).parameters.encode(args, kwargs)
+        RecordedFunction(place, InstanceRegistry()).parameters.encode(args, kwargs)
 
 
 def test_arguments_that_are_too_large_name_the_largest() -> None:
-    large = replace(ORDER, notes={"all": "x" * VALUE_BYTES_MAX})
+    large = replace(ORDER, notes={"all": "x" * MAX_VALUE_BYTES})
     with pytest.raises(TransactionError, match=r"most of it argument 'order', has \d+ bytes"):
-        RecordedFunction(place, Objects()).parameters.encode((large, True), {})
+        RecordedFunction(place, InstanceRegistry()).parameters.encode((large, True), {})
 
 
 def test_an_outgrown_record_says_what_to_do() -> None:
-    parameters = RecordedFunction(place, Objects()).parameters
+    parameters = RecordedFunction(place, InstanceRegistry()).parameters
     with pytest.raises(TransactionError, match=r"recorded by an older program.*`order`.*default"):
         parameters.decode(b"{}")
 
@@ -269,7 +269,7 @@ class Gone(SoldOut):
 
 @pytest.mark.parametrize("kind", [SoldOut, Gone])
 def test_a_declared_error_comes_back_with_what_it_carries(kind: type[SoldOut]) -> None:
-    declared = Declared([SoldOut], "reserve()")
+    declared = DeclaredErrorCodec([SoldOut], "reserve()")
     error = kind("apple", Decimal("0.5"))
     error.add_note("for bob")
     again = declared.decode(declared.encode(error))
@@ -279,7 +279,7 @@ def test_a_declared_error_comes_back_with_what_it_carries(kind: type[SoldOut]) -
 
 
 def test_an_error_that_cannot_be_made_again_keeps_its_name_and_text() -> None:
-    declared = Declared([pydantic.ValidationError], "reserve()")
+    declared = DeclaredErrorCodec([pydantic.ValidationError], "reserve()")
     with pytest.raises(pydantic.ValidationError) as raised:
         Address.model_validate({})
     again = declared.decode(declared.encode(raised.value))
@@ -288,8 +288,8 @@ def test_an_error_that_cannot_be_made_again_keeps_its_name_and_text() -> None:
 
 
 def test_an_error_that_is_declared_no_more_keeps_its_name() -> None:
-    data = Declared([SoldOut], "reserve()").encode(SoldOut("apple", Decimal(0)))
-    assert repr(Declared([], "reserve()").decode(data)) == (
+    data = DeclaredErrorCodec([SoldOut], "reserve()").encode(SoldOut("apple", Decimal(0)))
+    assert repr(DeclaredErrorCodec([], "reserve()").decode(data)) == (
         "StepFailed('SoldOut', 'apple is sold out')"
     )
 
@@ -300,15 +300,15 @@ def test_an_error_that_is_declared_no_more_keeps_its_name() -> None:
 )
 def test_errors_that_say_nothing_definite_cannot_be_declared(kind: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"^errors of reserve\(\): "):
-        Declared([kind], "reserve()")
+        DeclaredErrorCodec([kind], "reserve()")
 
 
 def test_a_group_of_one_is_that_one() -> None:
     group = ExceptionGroup("in a task group", [ExceptionGroup("again", [KeyError("sku")])])
-    assert failure_of(group).error == "KeyError"
-    assert cause_of(group, []).message == "'sku'"
+    assert to_step_failure(group).error == "KeyError"
+    assert to_cause(group, []).message == "'sku'"
     several = ExceptionGroup("two", [KeyError("sku"), ValueError("n")])
-    assert text_of(several) == "two (2 sub-exceptions): KeyError: 'sku'; ValueError: n"
+    assert safe_str(several) == "two (2 sub-exceptions): KeyError: 'sku'; ValueError: n"
 
 
 class Mute(Exception):
@@ -317,12 +317,12 @@ class Mute(Exception):
 
 
 def test_every_exception_has_a_text() -> None:
-    assert text_of(Mute()) == "its text cannot be told: RuntimeError('no')"
-    assert len(text_of(ValueError("x" * 10_000))) == 2000
+    assert safe_str(Mute()) == "its text cannot be told: RuntimeError('no')"
+    assert len(safe_str(ValueError("x" * 10_000))) == 2000
 
 
 def test_times_keep_their_zone() -> None:
-    recorded = Value(datetime, "the time")
+    recorded = RecordedValueCodec(datetime, "the time")
     at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=2)))
     assert recorded.decode(recorded.encode(at)).utcoffset() == timedelta(hours=2)
     assert recorded.decode(recorded.encode(at)) == at.astimezone(UTC)

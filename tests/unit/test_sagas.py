@@ -19,7 +19,7 @@ from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.saga import engine as saga_engine
 from syncpoint.saga import intervening
 from syncpoint.saga.journals import intervene
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 from syncpoint.testing import QUICK, assert_atomic, crash_at, lose_answer
 from tests.unit.ordering import Order, Shop, SoldOut, until
 
@@ -68,7 +68,7 @@ async def test_a_retriable_step_is_repeated_under_one_key(shop: Shop) -> None:
     shop.failing["ship"] = OSError("no van")
     handle = await shop.place_order.start(Order("ada"))
     await until(lambda: shop.did.count("ship") > 2)
-    assert await handle.status() is State.RUNNING
+    assert await handle.status() is SagaState.RUNNING
     shop.failing.clear()
     assert await handle.result() == "receipt for 1.5 kg"
     assert len(shop.keys["ship"]) == 1
@@ -79,7 +79,7 @@ async def test_an_id_names_one_saga(shop: Shop) -> None:
     first, second = await named.start(Order("ada")), await named.start(Order("ada"))
     assert await first.result() == await second.result()
     assert shop.did == ["reserve", "charge", "ship"]
-    assert await second.status() is State.COMPLETED
+    assert await second.status() is SagaState.COMPLETED
     with pytest.raises(TransactionError, match="is there already") as raised:
         await named.start(Order("bob"))
     assert "ada" in str(raised.value) and "bob" in str(raised.value)
@@ -214,7 +214,7 @@ async def test_a_crash_in_a_transactional_step_is_survived(point: str) -> None:
 async def test_a_living_owner_that_is_silent_is_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(saga_engine, "SILENCE_SECONDS", 0.1)
+    monkeypatch.setattr(saga_engine, "INITIAL_TAKEOVER_TIMEOUT", 0.1)
     first, second = Shop("memory:silent"), Shop("memory:silent")
     second.stock.store = first.stock.store
     first.held["reserve"] = asyncio.Event()  # for ever
@@ -248,7 +248,7 @@ async def test_who_begins_a_saga_while_others_look_around_is_not_dead(
         monkeypatch.setattr(engine.journal, "sagas", join_first)
         engine._alive = {MemberId("dead")}  # so that owners are looked at in the first round
         try:
-            await engine._look()
+            await engine._scan()
             assert not engine.drivers
         finally:
             busy.held["reserve"].set()
@@ -265,7 +265,7 @@ async def test_who_lacks_a_step_leaves_the_saga_to_others() -> None:
         shop.sagas.died(TransactionError("as a process that is killed"))
     async with other.coordinator:
         engine = other.sagas.engine()
-        await until(lambda: engine._left)
+        await until(lambda: engine._blocked)
         assert not engine.drivers
         named = other.place_order.with_id("order-42")
         with pytest.raises(TransactionError, match=r"does not go on .* has no step reserve"):
@@ -297,7 +297,7 @@ async def test_what_cannot_be_undone_is_told(shop: Shop) -> None:
     with pytest.raises(CompensationFailed, match="book is parked") as raised:
         await handle.result()
     assert isinstance(raised.value.__cause__, StepFailed)
-    assert await handle.status() is State.FAILED_TO_COMPENSATE
+    assert await handle.status() is SagaState.FAILED_TO_COMPENSATE
 
 
 async def test_who_waits_for_a_parked_saga_is_told(shop: Shop) -> None:
@@ -338,7 +338,7 @@ def test_ordinary_functions_run_sagas_too() -> None:
         assert quadruple(3) == 12
         handle = quadruple.with_id("four").start(4)
         assert handle.result() == 16
-        assert handle.status() is State.COMPLETED
+        assert handle.status() is SagaState.COMPLETED
 
 
 async def test_keys_and_barriers_belong_to_steps(shop: Shop) -> None:

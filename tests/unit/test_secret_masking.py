@@ -12,11 +12,11 @@ import pydantic
 import pytest
 from pydantic import Secret, SecretBytes, SecretStr
 
-from syncpoint import AnotherRequest, Coordinator, SagaCompensated, Sagas, TransactionError
+from syncpoint import Coordinator, IdempotencyKeyConflict, SagaCompensated, Sagas, TransactionError
 from syncpoint.coordinator.cli import main
-from syncpoint.saga.model import Awaited, Sent
-from syncpoint.saga.sending import read_value
-from syncpoint.saga.shapes import shape_of
+from syncpoint.saga.model import EventAwaited, EventSent
+from syncpoint.saga.sending import parse_event_value
+from syncpoint.saga.shapes import encode_schema
 from tests.support.saga_journals import JournalFile
 
 CLEAR = "hunter2"
@@ -95,14 +95,16 @@ async def run_service(folder):
         malformed = {"logins": {"a": [{"phrase": CLEAR}]}}
         await fails(TransactionError, sagas.send("done", "account", malformed))
         await sagas.send("done", "account", request().account, key="k")
-        await fails(AnotherRequest, sagas.send("done", "account", request("bo").account, key="k"))
+        await fails(
+            IdempotencyKeyConflict, sagas.send("done", "account", request("bo").account, key="k")
+        )
         await sagas.send("done", "account", plain)
         await sagas.send("done", "account", plain)
         assert await handle.result() == login()
         await fails(TransactionError, enroll.with_id("done").start(request("bo"), True))
         await fails(SagaCompensated, enroll.with_id("failed")(request(), False))
         assert await register(request()) == await register(request()) == login()
-        await fails(AnotherRequest, register(request("bo")))
+        await fails(IdempotencyKeyConflict, register(request("bo")))
     assert received == [CLEAR] * 5
     return tracebacks
 
@@ -125,8 +127,8 @@ def test_secrets_are_masked_in_commands_errors_and_logs(tmp_path, capsys, caplog
 def test_event_that_was_not_received_is_masked_by_the_awaited_type(tmp_path, capsys):
     journals = JournalFile(tmp_path)
     value = {"logins": {"a": [{"user": "ann", "phrase": CLEAR}]}, "parts": [CLEAR], "blob": CLEAR}
-    sent = Sent("account", "k", json.dumps(value).encode())
-    journals.write("s", sent, Awaited("account#0", "account", shape_of(Account)))
+    sent = EventSent("account", "k", json.dumps(value).encode())
+    journals.write("s", sent, EventAwaited("account#0", "account", encode_schema(Account)))
     assert main(["sagas", "show", "s", "--json", "--config", str(journals.config)]) == 0
     output = capsys.readouterr().out
     assert CLEAR not in output and '"ann"' in output
@@ -135,5 +137,5 @@ def test_event_that_was_not_received_is_masked_by_the_awaited_type(tmp_path, cap
 def test_malformed_event_text_is_not_quoted():
     # The daemon writes this message to the audit log.
     with pytest.raises(TransactionError) as raised:
-        read_value(f'{{"phrase": "{CLEAR}"')
+        parse_event_value(f'{{"phrase": "{CLEAR}"')
     assert CLEAR not in str(raised.value)

@@ -9,52 +9,56 @@ import pytest
 
 from syncpoint import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, BranchId, LogId, TransactionId
-from syncpoint.participants.http.lately import Lately
+from syncpoint.participants.http.lately import ExpiringMap
 from syncpoint.participants.http.messages import (
-    Answer,
-    Call,
-    Ended,
-    MessageRefused,
-    Seal,
-    SecondPhase,
+    CallMessage,
+    InvalidMessage,
+    MessageSigner,
+    SecondPhaseRequest,
+    SecondPhaseResponse,
+    VotesMessage,
 )
 
-SEAL = Seal("sixteen or more letters")
+SEAL = MessageSigner("sixteen or more letters")
 LOG, ID = LogId("0123456789abcdef"), TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 MESSAGES = [
-    Call(LOG, ID, "c", 1.5),
-    Answer("c", refusal="no", retryable=True),
-    SecondPhase(LOG, ID, given_up=("c",)),
-    Ended(ID, {BranchId("0123456789abcdef"): FINISHED}),
+    CallMessage(LOG, ID, "c", 1.5),
+    VotesMessage("c", refusal="no", retryable=True),
+    SecondPhaseRequest(LOG, ID, given_up=("c",)),
+    SecondPhaseResponse(ID, {BranchId("0123456789abcdef"): FINISHED}),
 ]
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda each: type(each).__name__)
-def test_what_was_signed_is_read(message: Call | Answer | SecondPhase | Ended) -> None:
+def test_what_was_signed_is_read(
+    message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse,
+) -> None:
     text = SEAL.sign(message)
-    assert SEAL.read(text, type(message)) == message
+    assert SEAL.verify(text, type(message)) == message
     assert text.isascii() and text.isprintable() and " " not in text  # it fits into a header
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda each: type(each).__name__)
-def test_no_letter_of_it_can_be_changed(message: Call | Answer | SecondPhase | Ended) -> None:
+def test_no_letter_of_it_can_be_changed(
+    message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse,
+) -> None:
     text = SEAL.sign(message)
     for place, letter in enumerate(text):
         changed = text[:place] + ("x" if letter != "x" else "y") + text[place + 1 :]
-        with pytest.raises(MessageRefused):
-            SEAL.read(changed, type(message))
+        with pytest.raises(InvalidMessage):
+            SEAL.verify(changed, type(message))
 
 
 def test_a_secret_of_bytes_is_not_called_short() -> None:
     secret: Any = b"sixteen or more letters"
     with pytest.raises(ConfigurationError, match="is of type bytes: give it as text"):
-        Seal(secret)
+        MessageSigner(secret)
 
 
 def test_what_is_remembered_is_forgotten_in_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    lately: Lately[str, int] = Lately(10)
+    lately: ExpiringMap[str, int] = ExpiringMap(10)
     lately.put("a", 1)
     now = 6.0
     lately.put("b", 2)

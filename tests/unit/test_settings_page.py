@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.config import Serve
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import location
@@ -38,10 +38,10 @@ SECTIONS: dict[str, Mapping[str, Any]] = {
     "Coordinator": _defaults(Coordinator),
     "Settings": _fields(Settings),
     "PostgreSQL": _defaults(PostgreSQL),
-    "Kafka": _defaults(Kafka) | dict.fromkeys(location._OPTIONS),
+    "Kafka": _defaults(Kafka) | dict.fromkeys(location._SECURITY_OPTIONS),
     "Services": _defaults(Services),
     "Sagas": _defaults(Sagas),
-    "[serve]": _fields(Serve),
+    "[serve]": _fields(ServerConfig),
 }
 
 

@@ -8,9 +8,14 @@ from collections import Counter
 import msgspec
 
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.engine.recovery import Recovery
-from syncpoint.coordinator.engine.sweep import TAKEN_OVER_AFTER_ROUNDS, Case, Shares, heir_of
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.engine.sweep import (
+    TAKEOVER_AFTER_SWEEPS,
+    RecoveryAssignment,
+    RecoveryCase,
+    choose_recoverer,
+)
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -28,42 +33,44 @@ LIVING = [MemberId(f"{number:016x}") for number in range(5)]
 CASES_COUNT = 500
 
 
-def left_in(participant: str, owner: MemberId = DEAD) -> list[Case]:
+def left_in(participant: str, owner: MemberId = DEAD) -> list[RecoveryCase]:
     cases = []
     for number in range(CASES_COUNT):
         transaction = TransactionId(id_floor(number))
         xid = Xid(LogId("c" * 16), owner, transaction, BranchId("b" * 16))
-        cases.append(Case(transaction, (Branch(xid, participant),), None))
+        cases.append(RecoveryCase(transaction, (Branch(xid, participant),), None))
     return cases
 
 
-def beats(*members: MemberId, sweeps: tuple[str, ...] = ("accounts",)) -> dict[MemberId, Beat]:
-    return {each: Beat(0, 1, (), sweeps) for each in members}
+def beats(*members: MemberId, sweeps: tuple[str, ...] = ("accounts",)) -> dict[MemberId, Heartbeat]:
+    return {each: Heartbeat(0, 1, (), sweeps) for each in members}
 
 
 def test_each_case_has_one_heir_and_the_shares_are_even() -> None:
     cases, alive = left_in("accounts"), beats(*LIVING)
-    taken = [case for member in LIVING for case in Shares(member).first(cases, alive)]
+    taken = [
+        case for member in LIVING for case in RecoveryAssignment(member).select_own(cases, alive)
+    ]
     assert sorted(case.transaction for case in taken) == [case.transaction for case in cases]
-    counts = Counter(heir_of(case, alive, LIVING[0]) for case in cases)
+    counts = Counter(choose_recoverer(case, alive, LIVING[0]) for case in cases)
     assert all(60 < counts[member] < 140 for member in LIVING)
 
 
 def test_only_the_share_of_an_heir_that_dies_moves() -> None:
     cases = left_in("accounts")
     for case in cases:
-        before = heir_of(case, beats(*LIVING), LIVING[0])
-        after = heir_of(case, beats(*LIVING[:-1]), LIVING[0])
+        before = choose_recoverer(case, beats(*LIVING), LIVING[0])
+        after = choose_recoverer(case, beats(*LIVING[:-1]), LIVING[0])
         assert after == before or before == LIVING[-1]
 
 
 def test_the_shares_of_others_are_taken_some_rounds_later() -> None:
-    cases, alive, shares = left_in("accounts"), beats(*LIVING), Shares(LIVING[0])
-    rounds = [len(shares.first(cases, alive)) for _ in range(TAKEN_OVER_AFTER_ROUNDS)]
+    cases, alive, shares = left_in("accounts"), beats(*LIVING), RecoveryAssignment(LIVING[0])
+    rounds = [len(shares.select_own(cases, alive)) for _ in range(TAKEOVER_AFTER_SWEEPS)]
     assert max(rounds[:-1]) < CASES_COUNT / 2
     assert rounds[-1] == CASES_COUNT
-    assert shares.first([], alive) == []
-    assert len(shares.first(cases, alive)) == rounds[0], "what was gone in between is new"
+    assert shares.select_own([], alive) == []
+    assert len(shares.select_own(cases, alive)) == rounds[0], "what was gone in between is new"
 
 
 def test_who_does_not_sweep_the_participant_inherits_nothing() -> None:
@@ -71,13 +78,13 @@ def test_who_does_not_sweep_the_participant_inherits_nothing() -> None:
     alive = (
         beats(*LIVING[:1]) | beats(*LIVING[1:3], sweeps=("ledger",)) | beats(LIVING[3], sweeps=())
     )
-    assert Shares(LIVING[0]).first(cases, alive) == cases
-    assert Shares(LIVING[4]).first(cases, {}) == cases, "who has seen it can do it"
+    assert RecoveryAssignment(LIVING[0]).select_own(cases, alive) == cases
+    assert RecoveryAssignment(LIVING[4]).select_own(cases, {}) == cases, "who has seen it can do it"
 
 
 def test_what_a_living_member_left_is_not_divided() -> None:
     cases = left_in("accounts", owner=LIVING[1])
-    assert Shares(LIVING[0]).first(cases, beats(*LIVING)) == cases
+    assert RecoveryAssignment(LIVING[0]).select_own(cases, beats(*LIVING)) == cases
 
 
 async def test_a_sweep_begins_at_once_when_a_member_dies() -> None:
@@ -86,8 +93,8 @@ async def test_a_sweep_begins_at_once_when_a_member_dies() -> None:
         a, settings=msgspec.structs.replace(QUICK, sweep_interval=60.0)
     ) as bench:
         other = LIVING[1]
-        bench.other_member_beats(other, Beat(now_ms(), 1, (), ("a",)))
-        sweeping = asyncio.ensure_future(Recovery(bench.engine, {}).run())
+        bench.other_member_beats(other, Heartbeat(now_ms(), 1, (), ("a",)))
+        sweeping = asyncio.ensure_future(RecoveryLoop(bench.engine, {}).run())
         await until(lambda: a.calls == ["recover"])
         leave_prepared(bench, a, id_floor(now_ms() + 10), other)
         bench.other_member_dies(other)

@@ -12,7 +12,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, Status
 from syncpoint.coordinator.runtime import threads
-from syncpoint.coordinator.runtime.threads import LoopStandsStill, LoopThread, run_on
+from syncpoint.coordinator.runtime.threads import EventLoopBlocked, LoopThread, run_on_loop
 from syncpoint.coordinator.transaction import scope
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.participants.memory import Memory
@@ -31,7 +31,7 @@ def shop(stock: Memory) -> Coordinator:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "_SOON_SECONDS", 0.01)
+    monkeypatch.setattr(threads, "_INITIAL_WAIT", 0.01)
     monkeypatch.setattr(scope, "GRACE_SECONDS", 0.05)
     monkeypatch.setattr(transactions, "GRACE_SECONDS", 0.05)
 
@@ -88,8 +88,8 @@ def test_a_coroutine_that_nobody_waits_for_any_more_cleans_up() -> None:
             cleaned.set()
 
     there.loop.call_soon_threadsafe(go_on.wait)
-    with pytest.raises(LoopStandsStill):
-        run_on(there.loop, work(), 0.01)
+    with pytest.raises(EventLoopBlocked):
+        run_on_loop(there.loop, work(), 0.01)
     go_on.set()
     assert cleaned.wait(10)
     there.stop()
@@ -103,7 +103,7 @@ def test_what_takes_long_on_a_loop_that_runs_is_waited_for() -> None:
         await asyncio.sleep(0.6)
         return "done"
 
-    assert run_on(there.loop, work(), 0.5) == "done"
+    assert run_on_loop(there.loop, work(), 0.5) == "done"
     there.stop()
 
 

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from syncpoint import Coordinator, OutcomeUnknown, TransactionAborted
-from syncpoint.coordinator.log.base import Mark, Proposal
+from syncpoint.coordinator.log.base import CompletionMark, Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import (
     Branch,
@@ -21,7 +21,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from syncpoint.saga.operation import Happened, Operation
+from syncpoint.saga.operation import CommittedAttempt, TransactionalOperation
 from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
 
 CLAIM = step_claim(RunId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"), "book", "work")
@@ -37,7 +37,7 @@ class Worker:
         self.coordinator = Coordinator(
             f"memory:{name}", cluster="shop", participants=participants, settings=QUICK
         )
-        self.book = Operation(self.coordinator, CLAIM)
+        self.book = TransactionalOperation(self.coordinator, CLAIM)
 
     async def try_it(self, attempt: TransactionId, value: str) -> None:
         async with self.book.attempt(attempt) as transaction:
@@ -59,19 +59,21 @@ async def forget_everything(worker: Worker) -> None:
     """All that is finished, as if days had gone by."""
     log = worker.coordinator.engine().log
     for record in (await log.scan(None, 10)).records:
-        await log.finish([Mark(record.transaction, each.id) for each in record.decision.branches])
+        await log.finish(
+            [CompletionMark(record.transaction, each.id) for each in record.decision.branches]
+        )
     await log.raise_horizon(id_floor(LATER_THAN_ALL))
     await log.forget(10, claims_before_ms=LATER_THAN_ALL)
 
 
 async def test_it_happens_once_with_its_result(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
-    first, second = one.book.draw(), other.book.draw()
+    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
     await one.try_it(first, "by one")
     with pytest.raises(TransactionAborted, match="is held by") as caught:
         await other.try_it(second, "by another")
     assert not caught.value.retryable
-    happened = Happened(first, b"by one")
+    happened = CommittedAttempt(first, b"by one")
     for worker in workers:
         assert [await worker.book.decide(each) for each in (first, second)] == [happened] * 2
     assert one.stock.committed == {"booked": "by one"}
@@ -81,21 +83,21 @@ async def test_after_a_failure_the_next_attempt_has_its_turn(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    first, second = one.book.draw(), other.book.draw()
+    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
     with pytest.raises(LookupError):
         async with one.book.attempt(first):
             await one.stock.put("booked", "by one")
             raise LookupError
     assert await other.book.decide(first) is None
     await other.try_it(second, "by another")
-    assert await one.book.decide(first) == Happened(second, b"by another")
+    assert await one.book.decide(first) == CommittedAttempt(second, b"by another")
 
 
 async def test_who_takes_over_ends_an_attempt_that_only_sleeps(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    first, second = one.book.draw(), other.book.draw()
+    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
     with pytest.raises(TransactionAborted):
         async with one.book.attempt(first) as transaction:
             await one.stock.put("slept", "by one")
@@ -110,7 +112,7 @@ async def test_an_unknown_outcome_is_found_out(
     workers: tuple[Worker, Worker], stands: bool
 ) -> None:
     one, other = workers
-    attempt = one.book.draw()
+    attempt = one.book.new_attempt_id()
     if stands:
         cut = lose_answer(one.coordinator, "propose", times=1_000)
     else:
@@ -121,24 +123,24 @@ async def test_an_unknown_outcome_is_found_out(
                 await one.stock.put("booked", "by one")
                 transaction.attach(b"by one")
         found = await other.book.decide(attempt)
-    assert found == (Happened(attempt, b"by one") if stands else None)
+    assert found == (CommittedAttempt(attempt, b"by one") if stands else None)
 
 
 async def test_the_claim_tells_when_the_record_is_gone(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
-    never, done = one.book.draw(), one.book.draw()
+    never, done = one.book.new_attempt_id(), one.book.new_attempt_id()
     await one.try_it(done, "by one")
     await forget_everything(one)
     assert (await one.coordinator.engine().log.read(done)).record is None
-    assert await other.book.decide(done) == Happened(done, b"by one")
-    other.book = Operation(other.coordinator, step_claim(RunId(never), "book", "work"))
+    assert await other.book.decide(done) == CommittedAttempt(done, b"by one")
+    other.book = TransactionalOperation(other.coordinator, step_claim(RunId(never), "book", "work"))
     assert await other.book.decide(never) is None, "it never committed and never can"
 
 
 async def test_what_the_log_refuses_never_happens(workers: tuple[Worker, Worker]) -> None:
     """It slept with all votes in hand until the log had forgotten transactions of its age."""
     one, other = workers
-    attempt = one.book.draw()
+    attempt = one.book.new_attempt_id()
     with pytest.raises(OutcomeUnknown):
         async with one.book.attempt(attempt):
             await one.stock.put("booked", "by one")
@@ -162,7 +164,10 @@ async def test_nothing_is_prepared_before_its_attempt_is_named(
         await asyncio.sleep(0)
         named.set()
 
-    async with one.book.attempt(one.book.draw()) as transaction, asyncio.TaskGroup() as group:
+    async with (
+        one.book.attempt(one.book.new_attempt_id()) as transaction,
+        asyncio.TaskGroup() as group,
+    ):
         transaction.before_commit(started)
         await one.stock.put("booked", "by one")
         group.create_task(name_it())
@@ -171,7 +176,7 @@ async def test_nothing_is_prepared_before_its_attempt_is_named(
     async def overtaken() -> None:
         raise LookupError("another worker has taken over")
 
-    attempt = one.book.draw()
+    attempt = one.book.new_attempt_id()
     with pytest.raises(LookupError):
         async with one.book.attempt(attempt) as transaction:
             transaction.before_commit(overtaken)
@@ -184,7 +189,7 @@ async def test_a_last_resource_is_waited_for(
     workers: tuple[Worker, Worker], answer: Verdict
 ) -> None:
     one, other = workers
-    engine, attempt = one.coordinator.engine(), one.book.draw()
+    engine, attempt = one.coordinator.engine(), one.book.new_attempt_id()
     xid = Xid(engine.identity.id, engine.member, attempt, BranchId("1" * 16))
     delegated = Decision(Verdict.DELEGATED, (), Branch(xid, "elsewhere"))
     await engine.log.propose(Proposal(attempt, delegated, (CLAIM,), b"by one"))
@@ -193,12 +198,12 @@ async def test_a_last_resource_is_waited_for(
     assert not done, "nobody knows yet"
     await engine.log.record_answer(attempt, answer)
     found = await deciding
-    assert found == (Happened(attempt, b"by one") if answer is Verdict.COMMIT else None)
+    assert found == (CommittedAttempt(attempt, b"by one") if answer is Verdict.COMMIT else None)
 
 
 async def test_what_it_calls_joins_and_it_joins_nothing(workers: tuple[Worker, Worker]) -> None:
     one, _ = workers
-    attempt = one.book.draw()
+    attempt = one.book.new_attempt_id()
 
     @one.coordinator.transactional
     async def sell() -> None:
@@ -218,7 +223,7 @@ async def test_an_ordinary_function_is_an_attempt_in_its_thread(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    attempt = one.book.draw()
+    attempt = one.book.new_attempt_id()
 
     def work() -> None:
         with one.book.attempt_blocking(attempt) as transaction:
@@ -226,4 +231,4 @@ async def test_an_ordinary_function_is_an_attempt_in_its_thread(
             transaction.attach(b"by a thread")
 
     await asyncio.to_thread(work)
-    assert await other.book.decide(attempt) == Happened(attempt, b"by a thread")
+    assert await other.book.decide(attempt) == CommittedAttempt(attempt, b"by a thread")

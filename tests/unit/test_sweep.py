@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.engine.sweep import clear_mark, horizon_candidate, smallest_clock_ms
-from syncpoint.coordinator.log.base import Record, Resource
-from syncpoint.coordinator.members.base import Beat, InFlight
+from syncpoint.coordinator.engine.sweep import horizon_candidate, low_watermark, smallest_clock_ms
+from syncpoint.coordinator.log.base import DecisionRecord, RegisteredResource
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -31,12 +31,12 @@ def branch(transaction: TransactionId, number: int) -> Branch:
 
 def mark_after(
     seen: list[Branch],
-    record: Record | None = None,
-    alive: dict[MemberId, Beat] | None = None,
+    record: DecisionRecord | None = None,
+    alive: dict[MemberId, Heartbeat] | None = None,
 ) -> TransactionId:
     records = {} if record is None else {record.transaction: record}
-    return clear_mark(
-        began_ms=SCAN_MS,
+    return low_watermark(
+        started_ms=SCAN_MS,
         retention_ms=RETENTION_MS,
         alive=alive or {},
         seen=seen,
@@ -50,14 +50,17 @@ def test_a_scan_that_sees_nothing_is_clear_of_what_can_prepare_no_more() -> None
 
 
 def test_a_sweep_tells_its_times_by_the_smallest_clock() -> None:
-    beats = {MEMBER: Beat(SCAN_MS - 3_600_000, 1), MemberId("b" * 16): Beat(SCAN_MS + 5, 1)}
+    beats = {
+        MEMBER: Heartbeat(SCAN_MS - 3_600_000, 1),
+        MemberId("b" * 16): Heartbeat(SCAN_MS + 5, 1),
+    }
     assert smallest_clock_ms(beats, SCAN_MS) == SCAN_MS - 3_600_000
     assert smallest_clock_ms({}, SCAN_MS) == SCAN_MS, "one that has not joined is alone"
 
 
 def test_what_a_member_drives_undecided_may_still_prepare() -> None:
     for phase, mark in (("preparing", OLD), ("rolling back", OLD), ("committing", CLEAR)):
-        beat = Beat(SCAN_MS, 1, [InFlight(OLD, 1.0, phase)])
+        beat = Heartbeat(SCAN_MS, 1, [InFlightTransaction(OLD, 1.0, phase)])
         assert mark_after([], alive={MEMBER: beat}) == mark
 
 
@@ -68,12 +71,12 @@ def test_a_branch_without_a_record_holds_the_mark_back() -> None:
 def test_a_named_branch_of_a_commit_does_not() -> None:
     """Its record stays by itself, so one dead database never holds up forgetting."""
     named = branch(OLD, 1)
-    record = Record(OLD, Decision(Verdict.COMMIT, (named,)))
+    record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)))
     assert mark_after([named], record) == CLEAR
 
 
 def test_a_branch_that_the_commit_does_not_name_does() -> None:
-    record = Record(OLD, Decision(Verdict.COMMIT, (branch(OLD, 1),)))
+    record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (branch(OLD, 1),)))
     assert mark_after([branch(OLD, 2)], record) == OLD
 
 
@@ -82,18 +85,18 @@ def test_a_branch_of_a_delegation_does_until_a_commit_is_its_answer() -> None:
     named, last = branch(OLD, 1), branch(OLD, 2)
     delegation = Decision(Verdict.DELEGATED, (named,), last)
     for answer, mark in ((None, OLD), (Verdict.ABORT, OLD), (Verdict.COMMIT, CLEAR)):
-        assert mark_after([named], Record(OLD, delegation, answer=answer)) == mark
+        assert mark_after([named], DecisionRecord(OLD, delegation, answer=answer)) == mark
 
 
 def test_a_branch_that_had_ended_and_is_there_again_does() -> None:
     """A restored database brings it back; its record goes as if nothing were left."""
     named = branch(OLD, 1)
-    record = Record(OLD, Decision(Verdict.COMMIT, (named,)), ended=frozenset({named.id}))
+    record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)), ended=frozenset({named.id}))
     assert mark_after([named], record) == OLD
 
 
 def test_a_branch_of_a_recorded_abort_does() -> None:
-    assert mark_after([branch(OLD, 1)], Record(OLD, ABORT)) == OLD
+    assert mark_after([branch(OLD, 1)], DecisionRecord(OLD, ABORT)) == OLD
 
 
 def candidate(
@@ -105,15 +108,15 @@ def candidate(
     clear: TransactionId | None = None,
     swept_ms: int = SCAN_MS,
 ) -> TransactionId:
-    flights = [] if flying is None else [InFlight(flying, 1.0, phase)]
+    flights = [] if flying is None else [InFlightTransaction(flying, 1.0, phase)]
     mark = id_floor(SCAN_MS) if clear is None else clear
     return horizon_candidate(
         retention_ms=RETENTION_MS,
         absence_limit_ms=10_000,
         now_ms=SCAN_MS,
-        alive={MEMBER: Beat(clock_ms, 1, flights)},
+        alive={MEMBER: Heartbeat(clock_ms, 1, flights)},
         newest_seen=id_floor(SCAN_MS) if newest is None else newest,
-        resources=[Resource("accounts", "an identity", mark, swept_ms)],
+        resources=[RegisteredResource("accounts", "an identity", mark, swept_ms)],
     )
 
 

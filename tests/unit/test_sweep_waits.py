@@ -10,12 +10,12 @@ import pytest
 from syncpoint import Coordinator, Settings
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.engine.recovery import Recovery
+from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Proposal
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import Branch, Decision, Verdict
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 from tests.support.told import Records
 from tests.unit.scripted import Scripted, engine_with, until
@@ -23,8 +23,8 @@ from tests.unit.test_recovery import OTHER, drawn, leave_prepared, record
 
 
 async def test_who_hangs_is_waited_for_behind_the_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recovery, "DRIVING_SECONDS", 0.02)
-    monkeypatch.setattr(recovery, "DRIVEN_AT_ONCE", 2)
+    monkeypatch.setattr(recovery, "RECOVERY_WAIT_SECONDS", 0.02)
+    monkeypatch.setattr(recovery, "MAX_CONCURRENT_RECOVERIES", 2)
     hangs, works = Scripted("hangs"), Scripted("works")
     gate = hangs.hold("commit")
     async with engine_with(hangs, works) as bench:
@@ -32,7 +32,7 @@ async def test_who_hangs_is_waited_for_behind_the_rounds(monkeypatch: pytest.Mon
             transaction = drawn(-20 * (number + 1))
             await record(bench, transaction, leave_prepared(bench, hangs, transaction))
         leave_prepared(bench, works, drawn(-1000))
-        sweep = asyncio.create_task(Recovery(bench.engine, {}).run())
+        sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
         await until(lambda: not works.prepared)
         await until(lambda: hangs.calls.count("commit") == 6)
         assert len(hangs.prepared) == 6
@@ -49,24 +49,24 @@ async def test_unavailable_participant_commits_in_a_later_round() -> None:
         branches = [leave_prepared(bench, each, transaction) for each in (away, works)]
         await record(bench, transaction, *branches)
         away.failures.update(recover=1, commit=1)
-        sweep = Recovery(bench.engine, {})
-        seen = await sweep.round()
+        sweep = RecoveryLoop(bench.engine, {})
+        seen = await sweep.sweep()
         assert (away.calls, works.calls) == (["recover", "commit"], ["recover", "commit"])
         assert seen.places == {"away": {transaction}, "works": {transaction}}
-        assert (await sweep.round()).committed == 1
+        assert (await sweep.sweep()).committed == 1
         assert not away.prepared
 
 
 async def test_who_joins_while_a_round_looks_around_is_no_dead_member() -> None:
     class Busy(Scripted):
         async def recover(self) -> Collection[Branch]:
-            bench.other_member_beats(OTHER, Beat(now_ms(), 1))
+            bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
             leave_prepared(bench, self, drawn(), OTHER)
             return await super().recover()
 
     busy = Busy("busy")
     async with engine_with(busy) as bench:
-        assert not (await Recovery(bench.engine, {}).round()).cases
+        assert not (await RecoveryLoop(bench.engine, {}).sweep()).cases
         assert busy.prepared
 
 
@@ -87,10 +87,10 @@ async def test_a_last_resource_that_is_away_is_asked_when_it_is_back() -> None:
         decision = Decision(Verdict.DELEGATED, (named,), delegate)
         await bench.log.propose(Proposal(transaction, decision))
         last.failures.update(recover=1, ask=1)
-        sweep = Recovery(bench.engine, {})
-        assert (await sweep.round()).in_doubt == {transaction}
+        sweep = RecoveryLoop(bench.engine, {})
+        assert (await sweep.sweep()).in_doubt == {transaction}
         assert last.calls == ["recover", "ask"] and first.calls == ["recover"]
-        assert (await sweep.round()).committed == 1
+        assert (await sweep.sweep()).committed == 1
         assert last.calls == ["recover", "ask", "recover", "ask"]
 
 
@@ -99,7 +99,7 @@ async def test_closing_waits_for_what_the_sweep_is_ending() -> None:
     gate = slow.hold("rollback")
     async with engine_with(slow) as bench:
         leave_prepared(bench, slow, drawn())
-        sweep = asyncio.create_task(Recovery(bench.engine, {}).run())
+        sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
         await until(lambda: "rollback" in slow.calls)
         sweep.cancel()
         await asyncio.wait({sweep})
@@ -115,7 +115,7 @@ class Late(Memory):
         self.refusals = refusals
         self.hangs = False
 
-    async def open(self, binding: Binding) -> str:
+    async def open(self, binding: ParticipantBinding) -> str:
         if self.hangs:
             self.hangs = False
             await asyncio.Event().wait()
@@ -128,7 +128,7 @@ class Late(Memory):
 async def test_who_was_away_at_the_start_takes_part_later(
     monkeypatch: pytest.MonkeyPatch, records: Records
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.engine.opening.PAUSE_SECONDS", 0.02)
+    monkeypatch.setattr("syncpoint.coordinator.engine.opening.REOPEN_INTERVAL_SECONDS", 0.02)
     there, late, slow = Memory("there"), Late("late", 2), Late("slow", 0)
     slow.hangs = True
     settings = Settings(scan_timeout=0.05, sweep_interval=0.01)
@@ -159,10 +159,10 @@ async def test_who_was_away_at_the_start_takes_part_later(
 async def test_two_names_of_one_resource_are_refused_also_when_one_comes_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.engine.opening.PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr("syncpoint.coordinator.engine.opening.REOPEN_INTERVAL_SECONDS", 0.01)
 
     class Same(Late):
-        async def open(self, binding: Binding) -> str:
+        async def open(self, binding: ParticipantBinding) -> str:
             await super().open(binding)
             return "the same"
 

@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 from syncpoint import ConfigurationError, OutcomeUnknown, Status, TransactionAborted
-from syncpoint.coordinator.model import FINISHED, Branch, Ending
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome
 from syncpoint.coordinator.participant import Participant
 from syncpoint.testing import (
     Fault,
@@ -164,7 +164,7 @@ class Slotted:
     __slots__ = ()
     name = "slotted"
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         return FINISHED
 
 

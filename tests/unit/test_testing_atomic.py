@@ -15,7 +15,7 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.model import FINISHED, Branch, Ending, Vote, Xid
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Vote, Xid
 from syncpoint.testing import QUICK, Memory, assert_atomic, refuse, unreachable
 from tests.unit.shop import Shop
 
@@ -30,7 +30,7 @@ def shop() -> Iterator[Shop]:
 class CommitsByItself(Memory):
     """A planted bug: when asked to roll back it has committed already, as a person might have."""
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         if branch.id in self.store.prepared:
             await super().commit(branch)
         return await super().rollback(branch)
@@ -39,7 +39,7 @@ class CommitsByItself(Memory):
 class LosesCommits(Memory):
     """A planted bug: it acknowledges a commit and drops it."""
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         if self.store.prepared.pop(branch.id, None) is not None:
             return FINISHED
         return await super().commit(branch)
@@ -57,7 +57,7 @@ class ForgetsPrepared(Memory):
 class NeverEnds(Memory):
     """A planted bug: it says that a branch is rolled back, and leaves it prepared."""
 
-    async def rollback(self, branch: Branch) -> Ending:
+    async def rollback(self, branch: Branch) -> BranchOutcome:
         return FINISHED
 
 

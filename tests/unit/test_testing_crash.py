@@ -109,11 +109,11 @@ async def test_everybody_else_stops_too() -> None:
         async with coordinator.transaction():
             await stock.put("crashes", 1)
             await inside.wait()
-            while not coordinator.engine().gate._line:
+            while not coordinator.engine().limiter._queue:
                 await asyncio.sleep(0)
 
     async with coordinator:
-        coordinator.engine().gate.most = 2
+        coordinator.engine().limiter.max_slots = 2
         async with crash_at(coordinator, "one-phase:before") as crash:
             tasks = [asyncio.create_task(body()) for body in (works, crashes, waits)]
             while not crash.happened:
@@ -159,7 +159,7 @@ async def test_a_crash_while_a_thread_uses_the_loop_of_an_application(shop: Shop
 async def test_a_point_that_is_not_reached_fails_the_test(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.testing.crash.PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr("syncpoint.coordinator.testing.crash.REACH_TIMEOUT_SECONDS", 0.05)
     async with shop.coordinator:
         with pytest.raises(AssertionError, match=r"3x in the block; .*commit:before 2x"):
             async with crash_at(shop.coordinator, "commit:before", occurrence=3):

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from rich.console import Group
 
-from syncpoint.coordinator.commands.output import print_json, results
+from syncpoint.coordinator.commands.output import print_json, stdout_console
 from syncpoint.coordinator.errors import StepFailed, TransactionAborted
 from syncpoint.coordinator.runtime import logs
 from syncpoint.coordinator.runtime.logs import log_event, log_transaction
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 from tests.support.told import ID as ID_IN_TEXT
 from tests.unit.test_errors import ID
 
@@ -34,22 +34,23 @@ LEGAL = [
 
 
 def test_what_cannot_be_seen_is_escaped_and_nothing_else() -> None:
-    assert visible(ODD) == SHOWN == visible(SHOWN)
-    assert [visible(each) for each in LEGAL] == LEGAL
+    assert escape_text(ODD) == SHOWN == escape_text(SHOWN)
+    assert [escape_text(each) for each in LEGAL] == LEGAL
     left = [
         each
         for each in map(chr, range(sys.maxunicode + 1))
-        if unicodedata.category(each) in ("Cc", "Cf", "Cs", "Zl", "Zp") and visible(each) == each
+        if unicodedata.category(each) in ("Cc", "Cf", "Cs", "Zl", "Zp")
+        and escape_text(each) == each
     ]
     marks = ("ARABIC", "SYRIAC", "KAITHI", "EGYPTIAN")  # which are drawn around digits and letters
     assert [x for x in left if not unicodedata.name(x, "").startswith(marks)] == ["\t"]
     for hidden in ("ad\u200dmin", "a\ufe0f", "😀\ufe01\ufe02", "\u200dم", "م\u200c"):
-        assert visible(hidden).count("\\u") == 1
+        assert escape_text(hidden).count("\\u") == 1
 
 
 def test_a_cell_is_one_line_without_markup(capsys: pytest.CaptureFixture[str]) -> None:
-    results().print(f"[bold]{ODD} :bug:", soft_wrap=True)
-    results().print(Group("[/]", "two"))
+    stdout_console().print(f"[bold]{ODD} :bug:", soft_wrap=True)
+    stdout_console().print(Group("[/]", "two"))
     assert capsys.readouterr().out == f"[bold]{SHOWN} :bug:\n[/]\ntwo\n"
 
 
@@ -64,7 +65,7 @@ def test_json_has_the_text_itself(odd: str, encoding: str, monkeypatch: pytest.M
     out.seek(0)
     text = out.read()
     assert json.loads(text) == {"saga": odd + "é🐛"}
-    assert visible(text.rstrip()) == text.rstrip(), "a terminal obeys it"
+    assert escape_text(text.rstrip()) == text.rstrip(), "a terminal obeys it"
 
 
 def test_a_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixture) -> None:
@@ -77,9 +78,9 @@ def test_a_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixtur
     assert second.getMessage() == f"saga {SHOWN}, 100%"
     assert third.getMessage() == f"transaction {ID}: {SHOWN}" and ID_IN_TEXT.search(third.message)
     assert vars(first)["saga"] == ODD and first.msg == "saga %s, %d times"
-    as_json = logs._json().format(first)
+    as_json = logs._create_json_formatter().format(first)
     assert __import__("json").loads(as_json)["message"] == f"saga {ODD}, 2 times"
-    assert visible(as_json) == as_json, "a terminal obeys it"
+    assert escape_text(as_json) == as_json, "a terminal obeys it"
 
 
 def test_our_programs_show_records_of_others_in_one_line_too() -> None:
@@ -88,9 +89,9 @@ def test_our_programs_show_records_of_others_in_one_line_too() -> None:
     except ValueError:
         raised = sys.exc_info()
     record = logging.LogRecord("asyncio", logging.ERROR, __file__, 1, "%s", (ODD,), raised)
-    first, *rest = logs._Text("%(levelname)s: %(message)s").format(record).split("\n")
+    first, *rest = logs._TextFormatter("%(levelname)s: %(message)s").format(record).split("\n")
     assert first == f"ERROR: {SHOWN}" and len(rest) > 3
-    assert all(line.startswith("  ") and visible(line) == line for line in rest)
+    assert all(line.startswith("  ") and escape_text(line) == line for line in rest)
 
 
 def test_an_exception_tells_it_in_one_line(tmp_path: Path) -> None:

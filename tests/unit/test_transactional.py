@@ -16,7 +16,14 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.events import Published
 from syncpoint.coordinator.log.base import Proposal
-from syncpoint.coordinator.model import ABORT, Ending, EndingKind, Verdict, Vote, VoteKind
+from syncpoint.coordinator.model import (
+    ABORT,
+    BranchOutcome,
+    BranchOutcomeKind,
+    Verdict,
+    Vote,
+    VoteKind,
+)
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.coordinator.transaction.context import current
 from tests.unit.scripted import OnePhaseScripted, Scripted, SlowLog, engine_with, until
@@ -97,7 +104,7 @@ async def test_an_id_older_than_a_second_is_published_and_its_commit_recorded() 
         async with bench.scope() as transaction:
             await transaction.enlist(a, one_phase=True)
             driver = next(iter(bench.engine.drivers.values()))
-            driver.born -= 1.0
+            driver.started_at -= 1.0
             await until(lambda: not driver.core.private)
             alive = await bench.engine.members.alive()
             shown = alive[bench.engine.member].in_flight
@@ -337,7 +344,9 @@ async def test_a_second_last_resource_is_refused() -> None:
 
 async def test_a_heuristic_ending_is_raised_and_kept_for_a_person() -> None:
     a, b = Scripted("a"), Scripted("b")
-    a.endings["commit"] = Ending(EndingKind.HEURISTIC_ROLLBACK, "a person rolled it back")
+    a.endings["commit"] = BranchOutcome(
+        BranchOutcomeKind.HEURISTIC_ROLLBACK, "a person rolled it back"
+    )
     async with engine_with(a, b) as bench:
         with pytest.raises(HeuristicOutcome, match="a person rolled it back"):
             async with bench.scope() as transaction:
@@ -389,8 +398,8 @@ async def test_a_published_event_is_refused_in_one_phase_only() -> None:
         assert driver.core.phase is Phase.ONE_PHASE
         with pytest.raises(TransactionError):
             driver.post(Published())
-        driver.born -= 5
-        await bench.engine.members.beat(bench.engine._beat())
+        driver.started_at -= 5
+        await bench.engine.members.send_heartbeat(bench.engine._build_heartbeat())
         alive = await bench.engine.members.alive()
         assert not alive[bench.engine.member].in_flight
         gate.set()

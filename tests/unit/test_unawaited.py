@@ -13,7 +13,7 @@ import pytest
 from syncpoint import Coordinator, Sagas, TransactionAborted, Unknown
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.saga import engine as saga_engine
-from syncpoint.saga.model import State
+from syncpoint.saga.model import SagaState
 from syncpoint.testing import QUICK, Memory
 from tests.unit.ordering import until
 
@@ -174,7 +174,7 @@ async def test_past_the_pivot_a_person_is_asked(orders: Orders) -> None:
     handle = await place.start("o1")
     with pytest.raises(TransactionError, match=r"parked, past the pivot .* thank\(\) was called"):
         await handle.result()
-    assert await handle.status() is not State.COMPLETED
+    assert await handle.status() is not SagaState.COMPLETED
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ async def test_a_journal_of_before_is_gone_on_with(
     held: str, told: str, did: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a call never left a trace in it: so it is written here by a function without one."""
-    monkeypatch.setattr(saga_engine, "SILENCE_SECONDS", 0.1)
+    monkeypatch.setattr(saga_engine, "INITIAL_TAKEOVER_TIMEOUT", 0.1)
     forgets = False
 
     def define(orders: Orders) -> Any:

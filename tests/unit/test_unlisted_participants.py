@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from syncpoint.coordinator.engine.recovery import DRIVEN_AT_ONCE, Recovery
+from syncpoint.coordinator.engine.recovery import MAX_CONCURRENT_RECOVERIES, RecoveryLoop
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict
 from tests.unit.scripted import QUICK, Scripted, engine_with
@@ -36,7 +36,7 @@ async def test_recorded_branch_commits_without_listing(how):
         transaction = drawn()
         await record(bench, transaction, leave_prepared(bench, database, transaction))
         break_listing(database, how)
-        report = await Recovery(bench.engine, {}).round()
+        report = await RecoveryLoop(bench.engine, {}).sweep()
         assert (report.committed, database.prepared) == (1, {})
         assert list(report.unreachable) == ["database"]
 
@@ -49,19 +49,19 @@ async def test_last_resource_is_asked_without_listing(how):
         branch, last = (leave_prepared(bench, p, transaction) for p in (database, events))
         await bench.log.propose(Proposal(transaction, Decision(Verdict.DELEGATED, (branch,), last)))
         break_listing(events, how)
-        report = await Recovery(bench.engine, {}).round()
+        report = await RecoveryLoop(bench.engine, {}).sweep()
         assert (report.committed, database.prepared) == (1, {})
 
 
 async def test_hanging_participant_gets_one_batch_of_requests_in_a_round():
     healthy, hanging = Scripted("healthy"), Scripted("hanging")
     async with engine_with(healthy, hanging, settings=SETTINGS) as bench:
-        for number in range(3 * DRIVEN_AT_ONCE):
+        for number in range(3 * MAX_CONCURRENT_RECOVERIES):
             transaction = drawn(-10 - 1000 * number)
             branches = [leave_prepared(bench, p, transaction) for p in (healthy, hanging)]
             await record(bench, transaction, *branches)
         hanging.hold("recover")
         hanging.hold("commit")
-        await asyncio.wait_for(Recovery(bench.engine, {}).round(), 15)
+        await asyncio.wait_for(RecoveryLoop(bench.engine, {}).sweep(), 15)
         assert not healthy.prepared and not bench.engine.drivers
-        assert 0 < hanging.calls.count("commit") <= DRIVEN_AT_ONCE
+        assert 0 < hanging.calls.count("commit") <= MAX_CONCURRENT_RECOVERIES

@@ -32,8 +32,8 @@ async def work(bench: Bench, a: OnePhaseScripted, timeout: float = 5.0) -> Globa
 async def asked(bench: Bench, transaction: TransactionId) -> set[Status]:
     """What both questions are answered."""
     return {
-        await status.abort(bench.engine, transaction),
-        await status.status(bench.engine, transaction),
+        await status.request_abort(bench.engine, transaction),
+        await status.get_status(bench.engine, transaction),
     }
 
 
@@ -124,11 +124,11 @@ async def test_a_database_that_has_lost_track() -> None:
 
 
 async def test_only_the_last_ones_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.engine.engine.UNRECORDED_MOST", 2)
+    monkeypatch.setattr("syncpoint.coordinator.engine.engine.MAX_UNRECORDED", 2)
     a = OnePhaseScripted("a")
     async with engine_with(a) as bench:
         ids = [(await work(bench, a)).id for _ in range(3)]
         await work(bench, a)  # nobody reads its id, so it takes no place
         for each in ids[1:]:
-            assert await status.status(bench.engine, each) is Status.COMMITTED
-        assert await status.status(bench.engine, ids[0]) is Status.UNDECIDED
+            assert await status.get_status(bench.engine, each) is Status.COMMITTED
+        assert await status.get_status(bench.engine, ids[0]) is Status.UNDECIDED

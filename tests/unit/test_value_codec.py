@@ -26,7 +26,7 @@ from typing_extensions import TypedDict
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.values import classes, stored
-from syncpoint.saga.values import RecordedByNewerCode, Value
+from syncpoint.saga.values import RecordedByNewerCode, RecordedValueCodec
 
 T = TypeVar("T")
 LISBON = ZoneInfo("Europe/Lisbon")
@@ -59,9 +59,9 @@ def fingerprint(value):
 
 
 def round_trip(annotation, value):
-    data = Value(annotation, "the value").encode(value)
+    data = RecordedValueCodec(annotation, "the value").encode(value)
     classes._recent.clear()  # as in another process
-    return Value(annotation, "the value").decode(data)
+    return RecordedValueCodec(annotation, "the value").decode(data)
 
 
 class Size(StrEnum):
@@ -361,14 +361,14 @@ def test_rejection_names_the_field_at_any_depth(leaf, containers, data):
         annotation, values = wrap(container, (annotation, values))
     path = ".".join("a_field" if name == "struct" else "field" for name in reversed(containers))
     with pytest.raises(TransactionError, match=rf"at `\$\.{path}`"):
-        Value(annotation, "the value").encode(data.draw(values))
+        RecordedValueCodec(annotation, "the value").encode(data.draw(values))
 
 
 def test_rejection_of_a_value_that_contains_itself():
     tree = Tree()
     tree.children.append(tree)
     with pytest.raises(TransactionError, match="contains itself"):
-        Value(Tree, "the value").encode(tree)
+        RecordedValueCodec(Tree, "the value").encode(tree)
 
 
 def test_conversion_to_the_annotated_type_keeps_time_zones():
@@ -378,7 +378,9 @@ def test_conversion_to_the_annotated_type_keeps_time_zones():
 
 
 def test_display_needs_no_classes_and_masks_secrets():
-    data = Value(list[Any], "the value").encode([LOGIN, Patch(credit=1), Tags(["a"]), AMBIGUOUS])
+    data = RecordedValueCodec(list[Any], "the value").encode(
+        [LOGIN, Patch(credit=1), Tags(["a"]), AMBIGUOUS]
+    )
     assert stored.to_plain(data) == [
         dict.fromkeys(["password", "key", "born"], stored.MASK),
         {"credit": 1.0, "email": None},
@@ -388,14 +390,14 @@ def test_display_needs_no_classes_and_masks_secrets():
 
 
 def test_compatible_form_is_read_correctly_as_plain_json():
-    data = Value(Patch, "the value").encode(Patch(email="a"))
+    data = RecordedValueCodec(Patch, "the value").encode(Patch(email="a"))
     assert fingerprint(Patch.model_validate_json(data)) == fingerprint(Patch(email="a"))
     for value in (Doubled(cents=1), Tracked(), LOGIN, Slot(AMBIGUOUS), Taxed(1)):
-        assert Value(type(value), "the value").encode(value).startswith(stored.EXACT)
+        assert RecordedValueCodec(type(value), "the value").encode(value).startswith(stored.EXACT)
 
 
 def test_plain_json_of_earlier_releases_is_validated_as_before():
-    assert Value(Doubled, "the value").decode(b'{"cents":1}').cents == 2
+    assert RecordedValueCodec(Doubled, "the value").decode(b'{"cents":1}').cents == 2
 
 
 def define(container, **fields):
@@ -420,7 +422,8 @@ def define(container, **fields):
 def test_unknown_field_is_never_dropped_and_a_missing_one_gets_its_default(container, at):
     old, new = define(container, cents=0), define(container, cents=0, voucher=5)
     before, after = (
-        Value(tuple[datetime, dict[str, list[Box[cls | None]]]], "the value") for cls in (old, new)
+        RecordedValueCodec(tuple[datetime, dict[str, list[Box[cls | None]]]], "the value")
+        for cls in (old, new)
     )
     with pytest.raises(RecordedByNewerCode, match=r"is not defined here - at `\$\[1\].*content`"):
         before.decode(after.encode((at, {"a": [Box(new(cents=1, voucher=2))]})))

@@ -19,7 +19,7 @@ from typing_extensions import TypedDict
 
 from syncpoint import TransactionError
 from syncpoint.saga.event_values import EventType, encode_event
-from syncpoint.saga.values import Parameters, RecordedByNewerCode, Value
+from syncpoint.saga.values import ArgumentsCodec, RecordedByNewerCode, RecordedValueCodec
 
 T = TypeVar("T")
 AMBIGUOUS = datetime(2026, 10, 25, 1, 30, fold=1, tzinfo=ZoneInfo("Europe/Lisbon"))
@@ -88,11 +88,13 @@ class NewReceipt(Receipt):
 
 
 def round_trip(annotation, value):
-    return Value(annotation, "the value").decode(Value(annotation, "the value").encode(value))
+    return RecordedValueCodec(annotation, "the value").decode(
+        RecordedValueCodec(annotation, "the value").encode(value)
+    )
 
 
 def digest(annotation, value):
-    parameters = Parameters(inspect.signature(lambda x: None), "step()", {"x": annotation})
+    parameters = ArgumentsCodec(inspect.signature(lambda x: None), "step()", {"x": annotation})
     return parameters.encode((value,), {})[1]
 
 
@@ -143,9 +145,11 @@ def test_custom_type_with_an_unrecordable_attribute_is_rejected_by_field():
 
 
 def test_undeclared_key_does_not_hide_a_field_of_newer_code():
-    data = Value(NewReceipt, "the value").encode({"id": 1, "voucher": 2, "undeclared": 3})
+    data = RecordedValueCodec(NewReceipt, "the value").encode(
+        {"id": 1, "voucher": 2, "undeclared": 3}
+    )
     with pytest.raises(RecordedByNewerCode, match="voucher"):
-        Value(Receipt, "the value").decode(data)
+        RecordedValueCodec(Receipt, "the value").decode(data)
 
 
 def test_digest_of_a_custom_type_depends_on_its_value_only():

@@ -15,12 +15,12 @@ import pydantic
 import pytest
 from pydantic import BaseModel, BeforeValidator, ImportString, SecretStr, WrapValidator
 
-from syncpoint import AnotherRequest, Coordinator, Sagas, TransactionError
+from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, TransactionError
 from syncpoint.coordinator.values.stored import MASK, differs_in_fields_set
 from syncpoint.saga import shapes
-from syncpoint.saga.event_values import EventType, encode_event, explain_misfit
+from syncpoint.saga.event_values import EventType, encode_event, explain_invalid_event
 from syncpoint.saga.masking import mask_by_schema
-from syncpoint.saga.values import Parameters, RecordedByNewerCode, Value
+from syncpoint.saga.values import ArgumentsCodec, RecordedByNewerCode, RecordedValueCodec
 from syncpoint.testing import QUICK
 
 
@@ -56,7 +56,7 @@ async def test_idempotency_key_with_other_fields_set_is_rejected(first, other):
 
     async with coordinator:
         assert await update(first) == await update(first)
-        with pytest.raises(AnotherRequest, match="patches differs"):
+        with pytest.raises(IdempotencyKeyConflict, match="patches differs"):
             await update(other)
 
 
@@ -64,9 +64,9 @@ def test_fields_set_ignores_plain_json_and_added_fields():
     class Wider(Patch):
         age: int = 0
 
-    data = Value(Patch, "v").encode(Patch())
+    data = RecordedValueCodec(Patch, "v").encode(Patch())
     assert not differs_in_fields_set(b'{"name":null}', data)
-    assert not differs_in_fields_set(Value(Wider, "v").encode(Wider()), data)
+    assert not differs_in_fields_set(RecordedValueCodec(Wider, "v").encode(Wider()), data)
 
 
 class Job(BaseModel):
@@ -77,14 +77,14 @@ class Job(BaseModel):
 
 @pytest.mark.parametrize("target", [math, math.cos, json.dumps, collections.Counter, Patch])
 def test_import_string_round_trips(target):
-    job, codec = Job(target=target, hooks=["json.loads"]), Value(Job, "v")
+    job, codec = Job(target=target, hooks=["json.loads"]), RecordedValueCodec(Job, "v")
     assert codec.decode(codec.encode(job)) == job
-    parameters = Parameters(inspect.signature(lambda job: None), "f()", {"job": Job})
+    parameters = ArgumentsCodec(inspect.signature(lambda job: None), "f()", {"job": Job})
     assert parameters.decode(parameters.encode((job,), {})[0]) == ([job], {})
 
 
 def test_import_needs_an_import_string_field():
-    codec = Value(Job, "v")
+    codec = RecordedValueCodec(Job, "v")
     with pytest.raises(TransactionError, match=r"\$\.other"):
         codec.encode(Job(target=math, other=json.dumps))
     with pytest.raises(TransactionError, match="only for an ImportString"):
@@ -94,7 +94,7 @@ def test_import_needs_an_import_string_field():
 
 
 def test_raw_under_any_round_trips():
-    value, codec = {"body": msgspec.Raw(b'{"a": 1.50}')}, Value(dict[str, Any], "v")
+    value, codec = {"body": msgspec.Raw(b'{"a": 1.50}')}, RecordedValueCodec(dict[str, Any], "v")
     assert codec.decode(codec.encode(value)) == value
     received = EventType(dict[str, dict[str, float]], "e").read(encode_event("e", value))
     assert received.value == {"body": {"a": 1.5}}
@@ -111,10 +111,10 @@ class Grant(BaseModel):
 
 def test_combined_flag_is_accepted_as_an_event():
     both, expected = Access.READ | Access.WRITE, EventType(Access, "e")
-    assert explain_misfit(expected.shape, encode_event("e", both)) == ""
+    assert explain_invalid_event(expected.schema, encode_event("e", both)) == ""
     assert expected.read(encode_event("e", both)).value is both
-    assert shapes.misfit(shapes.shape_of(Grant), b'{"access": 3}') == ""
-    assert "Expected `int`" in shapes.misfit(expected.shape, b'"read"')
+    assert shapes.explain_schema_violation(shapes.encode_schema(Grant), b'{"access": 3}') == ""
+    assert "Expected `int`" in shapes.explain_schema_violation(expected.schema, b'"read"')
 
 
 class Login(BaseModel):
@@ -137,5 +137,8 @@ def test_secret_behind_a_validator_is_masked():
     names = ("before", "wrapped", "plain")
     sent = {"logins": [{"user": "ann", **dict.fromkeys(names, "hunter2")}]}
     masked = {"logins": [{"user": "ann", **dict.fromkeys(names, MASK)}]}
-    assert mask_by_schema(sent, shapes.shape_of(Logins)) == masked
-    assert shapes.misfit(shapes.shape_of(Logins), b'{"logins": "anything"}') == ""
+    assert mask_by_schema(sent, shapes.encode_schema(Logins)) == masked
+    assert (
+        shapes.explain_schema_violation(shapes.encode_schema(Logins), b'{"logins": "anything"}')
+        == ""
+    )

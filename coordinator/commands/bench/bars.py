@@ -9,11 +9,11 @@ import msgspec
 from syncpoint.coordinator.commands.bench import growth
 from syncpoint.coordinator.commands.bench.cases import LOG, SYNCPOINT
 from syncpoint.coordinator.commands.bench.kafka_cases import LAST_RESOURCE, PREPARED
-from syncpoint.coordinator.commands.bench.results import Result
+from syncpoint.coordinator.commands.bench.results import BenchResult
 from syncpoint.coordinator.commands.bench.saga_part import OLD, PLAIN, TRANSACTIONAL
 
 
-class Bar(msgspec.Struct, frozen=True):
+class PerformanceTarget(msgspec.Struct, frozen=True):
     """One target and its measured value. `wanted` is the threshold, formatted for display."""
 
     name: str
@@ -22,95 +22,97 @@ class Bar(msgspec.Struct, frozen=True):
     met: bool
 
 
-def bars(results: Sequence[Result]) -> list[Bar]:
+def evaluate_targets(results: Sequence[BenchResult]) -> list[PerformanceTarget]:
     """Evaluate the targets for which this run has results."""
     return [
-        *_transfers(results),
-        *_log(results),
-        *_growth(results),
-        *_sagas(results),
-        *_kafka(results),
+        *_transfer_targets(results),
+        *_log_targets(results),
+        *_growth_targets(results),
+        *_saga_targets(results),
+        *_kafka_targets(results),
     ]
 
 
-def _transfers(results: Sequence[Result]) -> Iterator[Bar]:
-    many, one = _find(results, SYNCPOINT, 32), _find(results, SYNCPOINT, 1)
+def _transfer_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
+    many, one = _find_result(results, SYNCPOINT, 32), _find_result(results, SYNCPOINT, 1)
     if many is not None:
-        yield from _bar(
+        yield from _evaluate(
             "throughput vs. best bounded baseline, 32 clients", many.ratio_to_baseline, at_least=0.9
         )
-        yield from _bar(
+        yield from _evaluate(
             "throughput vs. unbounded baseline, 32 clients", many.ratio_to_unbounded, at_least=1.1
         )
     if one is not None:
-        yield from _bar("p50 vs. baseline, 1 client", one.p50_to_baseline, at_most=1.25)
-        yield from _bar("log writes a transaction waits for, 1 client", one.log_writes, exactly=1.0)
+        yield from _evaluate("p50 vs. baseline, 1 client", one.p50_to_baseline, at_most=1.25)
+        yield from _evaluate(
+            "log writes a transaction waits for, 1 client", one.log_writes, exactly=1.0
+        )
 
 
-def _log(results: Sequence[Result]) -> Iterator[Bar]:
-    crowded = _find(results, LOG, 64)
+def _log_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
+    crowded = _find_result(results, LOG, 64)
     if crowded is not None:
-        yield from _bar("fsyncs per decision, 64 proposers", crowded.fsyncs, at_most=0.05)
+        yield from _evaluate("fsyncs per decision, 64 proposers", crowded.fsyncs, at_most=0.05)
 
 
-def _growth(results: Sequence[Result]) -> Iterator[Bar]:
+def _growth_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     old = [result for result in results if result.case in (growth.KEPT, growth.FORGETTING)]
     rates = [result.ratio_to_baseline for result in old if result.ratio_to_baseline is not None]
     memory = [result.memory_more_mb for result in old if result.memory_more_mb is not None]
     if rates:
-        yield from _bar("throughput with an old log vs. a new one", min(rates), at_least=0.95)
+        yield from _evaluate("throughput with an old log vs. a new one", min(rates), at_least=0.95)
     if memory:
-        yield from _bar("extra MB of memory with an old log", max(memory), at_most=20)
+        yield from _evaluate("extra MB of memory with an old log", max(memory), at_most=20)
 
 
-def _sagas(results: Sequence[Result]) -> Iterator[Bar]:
-    plain, one = _find(results, PLAIN, 32), _find(results, PLAIN, 1)
-    transactional = _find(results, TRANSACTIONAL, 32)
+def _saga_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
+    plain, one = _find_result(results, PLAIN, 32), _find_result(results, PLAIN, 1)
+    transactional = _find_result(results, TRANSACTIONAL, 32)
     if plain is not None:
         label = "throughput of saga-plain vs. hand-written journal, 32 clients"
-        yield from _bar(label, plain.ratio_to_journal, at_least=0.5)
+        yield from _evaluate(label, plain.ratio_to_journal, at_least=0.5)
         label = "throughput of saga-plain vs. DBOS steps, 32 clients"
-        yield from _bar(label, plain.ratio_to_baseline, at_least=15)
+        yield from _evaluate(label, plain.ratio_to_baseline, at_least=15)
     if one is not None:
         label = "throughput of saga-plain vs. DBOS steps, 1 client"
-        yield from _bar(label, one.ratio_to_baseline, at_least=5)
-    old = _find(results, OLD, 32)
+        yield from _evaluate(label, one.ratio_to_baseline, at_least=5)
+    old = _find_result(results, OLD, 32)
     if old is not None:
-        yield from _bar(
+        yield from _evaluate(
             "throughput with 200,000 finished sagas", old.ratio_to_baseline, at_least=0.95
         )
     if transactional is not None:
         label = "throughput of saga-transactional vs. DBOS datasources, 32 clients"
-        yield from _bar(label, transactional.ratio_to_baseline, at_least=15)
+        yield from _evaluate(label, transactional.ratio_to_baseline, at_least=15)
 
 
-def _kafka(results: Sequence[Result]) -> Iterator[Bar]:
+def _kafka_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     for name in (PREPARED, LAST_RESOURCE):
-        many = _find(results, name, 32)
+        many = _find_result(results, name, 32)
         if many is not None:
             label = f"throughput of {name} vs. baseline, 32 clients"
-            yield from _bar(label, many.ratio_to_baseline, at_least=0.6)
+            yield from _evaluate(label, many.ratio_to_baseline, at_least=0.6)
 
 
-def _find(results: Sequence[Result], case: str, clients: int) -> Result | None:
+def _find_result(results: Sequence[BenchResult], case: str, clients: int) -> BenchResult | None:
     return next(
         (result for result in results if (result.case, result.clients) == (case, clients)), None
     )
 
 
-def _bar(
+def _evaluate(
     name: str,
     measured: float | None,
     *,
     at_least: float | None = None,
     at_most: float | None = None,
     exactly: float | None = None,
-) -> Iterator[Bar]:
+) -> Iterator[PerformanceTarget]:
     if measured is None:
         return
     if at_least is not None:
-        yield Bar(name, f"≥ {at_least:g}", measured, measured >= at_least)
+        yield PerformanceTarget(name, f"≥ {at_least:g}", measured, measured >= at_least)
     if at_most is not None:
-        yield Bar(name, f"≤ {at_most:g}", measured, measured <= at_most)
+        yield PerformanceTarget(name, f"≤ {at_most:g}", measured, measured <= at_most)
     if exactly is not None:
-        yield Bar(name, f"= {exactly:g}", measured, measured == exactly)
+        yield PerformanceTarget(name, f"= {exactly:g}", measured, measured == exactly)

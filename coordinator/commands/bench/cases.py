@@ -9,38 +9,38 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from syncpoint.coordinator.commands.bench.handwritten import (
-    BestEffort,
-    Logged,
-    OneDatabase,
-    TwoPhase,
+    BestEffortBaseline,
+    LoggedBaseline,
+    SingleDatabaseBaseline,
+    TwoPhaseBaseline,
 )
 from syncpoint.coordinator.commands.bench.kafka_cases import KAFKA_CASES
 from syncpoint.coordinator.commands.bench.narayana import NARAYANA
 from syncpoint.coordinator.commands.bench.saga_part import SAGA_CASES, SAGAS
 from syncpoint.coordinator.commands.bench.side_by_side import PROCESSES
-from syncpoint.coordinator.commands.bench.syncpoint import Syncpoint
-from syncpoint.coordinator.commands.bench.workload import Case
+from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
+from syncpoint.coordinator.commands.bench.workload import BenchCase
 from syncpoint.coordinator.errors import ConfigurationError
 
-BOUNDS = (8, 16, 32)
-AT_ONCE = 8
+CONCURRENCY_LIMITS = (8, 16, 32)
+DEFAULT_CONCURRENCY = 8
 """The concurrency limit of cases that are measured with only one."""
 
 UNBOUNDED = "by-hand-unbounded"
 SYNCPOINT = "syncpoint-sqlite"
 
-CASES: dict[str, Callable[[], Case]] = {
-    UNBOUNDED: lambda: TwoPhase(None),
-    "by-hand-8": lambda: TwoPhase(8),
-    "by-hand-16": lambda: TwoPhase(16),
-    "by-hand-32": lambda: TwoPhase(32),
-    "logged-by-hand": lambda: Logged(AT_ONCE),
-    SYNCPOINT: lambda: Syncpoint(),
-    "syncpoint-sqlite-8": lambda: Syncpoint(8),
-    "syncpoint-sqlite-16": lambda: Syncpoint(16),
-    "syncpoint-sqlite-32": lambda: Syncpoint(32),
-    "best-effort": lambda: BestEffort(AT_ONCE),
-    "one-database": lambda: OneDatabase(AT_ONCE),
+CASES: dict[str, Callable[[], BenchCase]] = {
+    UNBOUNDED: lambda: TwoPhaseBaseline(None),
+    "by-hand-8": lambda: TwoPhaseBaseline(8),
+    "by-hand-16": lambda: TwoPhaseBaseline(16),
+    "by-hand-32": lambda: TwoPhaseBaseline(32),
+    "logged-by-hand": lambda: LoggedBaseline(DEFAULT_CONCURRENCY),
+    SYNCPOINT: lambda: SyncpointCase(),
+    "syncpoint-sqlite-8": lambda: SyncpointCase(8),
+    "syncpoint-sqlite-16": lambda: SyncpointCase(16),
+    "syncpoint-sqlite-32": lambda: SyncpointCase(32),
+    "best-effort": lambda: BestEffortBaseline(DEFAULT_CONCURRENCY),
+    "one-database": lambda: SingleDatabaseBaseline(DEFAULT_CONCURRENCY),
 }
 
 TRANSFER_CASES = (*CASES, NARAYANA)
@@ -54,10 +54,12 @@ POSTGRESQL = "postgresql"
 TRANSFERS, LOG, GROWTH, KAFKA = "transfers", "log", "growth", "kafka"
 PARTS = (TRANSFERS, LOG, PROCESSES, GROWTH, SAGAS, KAFKA)
 
-_BOUND = {f"{kind}-{bound}": bound for kind in ("by-hand", SYNCPOINT) for bound in BOUNDS}
+_LIMIT_BY_CASE = {
+    f"{kind}-{bound}": bound for kind in ("by-hand", SYNCPOINT) for bound in CONCURRENCY_LIMITS
+}
 
-CLIENTS_MAX = 256
-KAFKA_CLIENTS_MAX = 32
+MAX_CLIENTS = 256
+MAX_KAFKA_CLIENTS = 32
 
 
 def parse_clients(text: str) -> list[int]:
@@ -66,8 +68,8 @@ def parse_clients(text: str) -> list[int]:
         numbers = list(dict.fromkeys(int(part) for part in text.split(",")))
     except ValueError as error:
         raise ConfigurationError(f"--clients {text}: write numbers, such as 1,8,32") from error
-    if not all(1 <= number <= CLIENTS_MAX for number in numbers):
-        raise ConfigurationError(f"--clients {text}: each is 1 to {CLIENTS_MAX}")
+    if not all(1 <= number <= MAX_CLIENTS for number in numbers):
+        raise ConfigurationError(f"--clients {text}: each is 1 to {MAX_CLIENTS}")
     return numbers
 
 
@@ -79,7 +81,7 @@ def parse_only(text: str | None, *, shared: bool = False) -> list[str]:
     if text is None:
         comparison = [
             UNBOUNDED,
-            *(f"by-hand-{bound}" for bound in BOUNDS),
+            *(f"by-hand-{bound}" for bound in CONCURRENCY_LIMITS),
             SYNCPOINT,
             LOG,
             PROCESSES,
@@ -97,28 +99,28 @@ def parse_only(text: str | None, *, shared: bool = False) -> list[str]:
     return names
 
 
-def cases_for(clients: int, only: Collection[str]) -> list[str]:
+def select_transfer_cases(clients: int, only: Collection[str]) -> list[str]:
     """Return the transfer cases to run with `clients` clients, in the order of `TRANSFER_CASES`.
 
     A selected baseline whose limit would have no effect is replaced by the unbounded one.
     """
     named = set(TRANSFER_CASES) if TRANSFERS in only else set(only)
     selected = {
-        name for name in named.intersection(TRANSFER_CASES) if _BOUND.get(name, 0) < clients
+        name for name in named.intersection(TRANSFER_CASES) if _LIMIT_BY_CASE.get(name, 0) < clients
     }
     if any(name.startswith("by-hand") for name in named - selected):
         selected.add(UNBOUNDED)
     return [name for name in TRANSFER_CASES if name in selected]
 
 
-def kafka_cases_for(clients: int, only: Collection[str]) -> list[str]:
+def select_kafka_cases(clients: int, only: Collection[str]) -> list[str]:
     """Return the Kafka cases to run with `clients` clients; none above `MAX_KAFKA_CLIENTS`."""
-    if clients > KAFKA_CLIENTS_MAX:
+    if clients > MAX_KAFKA_CLIENTS:
         return []
     return [name for name in KAFKA_CASES if name in only or KAFKA in only]
 
 
-def baselines(clients: int) -> Sequence[str]:
+def baseline_candidates(clients: int) -> Sequence[str]:
     """Return the hand-written cases whose fastest is the baseline for `clients` clients."""
-    bounded = [f"by-hand-{bound}" for bound in BOUNDS if bound < clients]
-    return bounded if len(bounded) == len(BOUNDS) else [*bounded, UNBOUNDED]
+    bounded = [f"by-hand-{bound}" for bound in CONCURRENCY_LIMITS if bound < clients]
+    return bounded if len(bounded) == len(CONCURRENCY_LIMITS) else [*bounded, UNBOUNDED]

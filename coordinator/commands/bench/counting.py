@@ -15,14 +15,14 @@ import msgspec
 from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 
-FSYNCS_OF_CHECKPOINT = 3
+FSYNCS_PER_CHECKPOINT = 3
 """One for the WAL before it is copied, one for the database file, one for the new WAL header."""
 
-_LAZY = ("finish", "swept", "raise_horizon", "forget", "remember")
+_BACKGROUND_METHODS = ("finish", "swept", "raise_horizon", "forget", "remember")
 _PROC = Path("/proc")
 
 
-class LogUse(msgspec.Struct, frozen=True):
+class LogUsage(msgspec.Struct, frozen=True):
     """Counts of calls to a log and of writes to its file during an interval."""
 
     decisions: int
@@ -33,9 +33,9 @@ class LogUse(msgspec.Struct, frozen=True):
     lazy_ended: int
     checkpoints: int
 
-    def since(self, earlier: LogUse) -> LogUse:
+    def since(self, earlier: LogUsage) -> LogUsage:
         """Return the usage since `earlier`. A lazy call counts if it may overlap the interval."""
-        return LogUse(
+        return LogUsage(
             self.decisions - earlier.decisions,
             self.writes - earlier.writes,
             self.lazy_calls - earlier.lazy_ended,
@@ -56,16 +56,16 @@ class LogUse(msgspec.Struct, frozen=True):
     @property
     def fsyncs(self) -> int:
         """The number of fsyncs of the log's files, accurate to one checkpoint."""
-        return self.writes + FSYNCS_OF_CHECKPOINT * self.checkpoints
+        return self.writes + FSYNCS_PER_CHECKPOINT * self.checkpoints
 
 
-class LogWatch:
+class LogUsageCounter:
     """Counts the usage of an open log by wrapping its methods. Use at most one per log."""
 
     def __init__(self, log: SQLiteLog) -> None:
         self._log = log
         self._lazy_calls = self._lazy_ended = 0
-        for name in _LAZY:
+        for name in _BACKGROUND_METHODS:
             setattr(log, name, self._counted(getattr(log, name)))
         exchange, counted_exchange = log.exchange, self._counted(log.exchange)
 
@@ -76,15 +76,15 @@ class LogWatch:
 
         vars(log)["exchange"] = count_timeline_writes
 
-    def use(self) -> LogUse:
+    def usage(self) -> LogUsage:
         """Return the usage since the log was opened."""
         statistics = self._log.statistics
-        return LogUse(
+        return LogUsage(
             statistics.proposals,
             statistics.write_transactions,
             self._lazy_calls,
             self._lazy_ended,
-            _checkpoints(self._log.path),
+            _count_checkpoints(self._log.path),
         )
 
     def _counted(self, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
@@ -99,7 +99,7 @@ class LogWatch:
         return call
 
 
-def _checkpoints(log: Path) -> int:
+def _count_checkpoints(log: Path) -> int:
     """Return the checkpoint sequence number: bytes 12 to 15 of the WAL header.
 
     Opening the WAL is safe: SQLite holds no POSIX lock on it, unlike on its two other files.

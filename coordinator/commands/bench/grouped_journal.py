@@ -12,19 +12,19 @@ from types import TracebackType
 import apsw
 
 _Entry = tuple[int, int, bytes]
-_Waiting = tuple[_Entry, asyncio.Future[None]]
+_PendingWrite = tuple[_Entry, asyncio.Future[None]]
 
 
-class GroupedJournal:
+class GroupCommitJournal:
     """Journal with a writer thread. Use it in a `with` block, on one event loop."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._numbers = itertools.count()
-        self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[_PendingWrite | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._write, name="journal by hand")
 
-    def __enter__(self) -> GroupedJournal:
+    def __enter__(self) -> GroupCommitJournal:
         self._loop = asyncio.get_running_loop()
         self._thread.start()
         return self
@@ -44,7 +44,7 @@ class GroupedJournal:
         await self._append((number, -1, arguments))
         return number
 
-    async def note(self, saga: int, step: int) -> None:
+    async def record_step(self, saga: int, step: int) -> None:
         """Durably record that a step is done."""
         await self._append((saga, step, b""))
 
@@ -69,11 +69,13 @@ class GroupedJournal:
                 with connection:
                     entries = (entry for entry, _ in waiting)
                     connection.executemany("INSERT INTO entry VALUES (?, ?, ?)", entries)
-                self._loop.call_soon_threadsafe(_wake, [written for _, written in waiting])
+                self._loop.call_soon_threadsafe(
+                    _resolve_futures, [written for _, written in waiting]
+                )
         connection.close()
 
 
-def _wake(futures: list[asyncio.Future[None]]) -> None:
+def _resolve_futures(futures: list[asyncio.Future[None]]) -> None:
     for future in futures:
         if not future.done():
             future.set_result(None)

@@ -13,22 +13,22 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from syncpoint.coordinator.commands.bench.old_log import CHUNKS, fill
-from syncpoint.coordinator.commands.bench.one_process import Order, measure_apart
+from syncpoint.coordinator.commands.bench.old_log import CHUNKS, prefill_log
+from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest, measure_in_child
 from syncpoint.coordinator.commands.bench.results import (
-    Result,
+    BenchResult,
+    extra_memory,
     median_memory,
-    more_memory,
-    ratio,
-    ratio_of_p50,
+    p50_ratio,
     summarise,
+    throughput_ratio,
 )
-from syncpoint.coordinator.commands.bench.steps import BenchStep, turned
-from syncpoint.coordinator.commands.bench.workload import Databases, Measurement
+from syncpoint.coordinator.commands.bench.steps import BenchStep, rotate
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement
 from syncpoint.coordinator.config import Settings
 
 CLIENTS = 32
-SECONDS_TIMES = 2
+DURATION_FACTOR = 2
 """Factor by which these measurements are longer than others, so that they include a purge."""
 
 EMPTY, KEPT, FORGETTING = CASES = ("growth-empty", "growth-kept", "growth-forgetting")
@@ -36,18 +36,18 @@ EMPTY, KEPT, FORGETTING = CASES = ("growth-empty", "growth-kept", "growth-forget
 _DAY_SECONDS = 86_400.0
 
 
-class Growth:
+class GrowthBenchmark:
     """Measures logs in `directory`, of which the two old ones hold `finished` transactions."""
 
     def __init__(
-        self, databases: Databases, rounds: int, seconds: float, finished: int, directory: Path
+        self, databases: BenchDatabases, rounds: int, seconds: float, finished: int, directory: Path
     ) -> None:
         self._databases = databases
         self._rounds = rounds
-        self._seconds = SECONDS_TIMES * seconds
-        self._folder = directory
+        self._seconds = DURATION_FACTOR * seconds
+        self._directory = directory
         self._finished = finished
-        self._filling = fill(directory / KEPT, finished)
+        self._filling = prefill_log(directory / KEPT, finished)
         self._measured: dict[str, list[Measurement]] = {name: [] for name in CASES}
 
     def steps(self) -> Iterator[BenchStep]:
@@ -57,10 +57,10 @@ class Growth:
             yield BenchStep(label, self._fill)
         yield BenchStep(label, self._copy)
         for round_number in range(self._rounds):
-            for name in turned(CASES, round_number):
-                yield BenchStep(name, partial(self._do, name, round_number))
+            for name in rotate(CASES, round_number):
+                yield BenchStep(name, partial(self._measure, name, round_number))
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
         return [self._compare(name, rounds) for name, rounds in self._measured.items() if rounds]
 
@@ -69,17 +69,17 @@ class Growth:
 
     def _copy(self) -> None:
         self._filling.close()
-        shutil.copyfile(self._folder / KEPT, self._folder / FORGETTING)
+        shutil.copyfile(self._directory / KEPT, self._directory / FORGETTING)
 
-    def _do(self, name: str, round_number: int) -> None:
+    def _measure(self, name: str, round_number: int) -> None:
         # The old logs change by only thousands in a million and are reused; the empty one is not.
         file = f"{name}-{round_number}" if name == EMPTY else name
         retention = Settings().retention if name == FORGETTING else _DAY_SECONDS
-        log = f"sqlite:///{self._folder / file}"
-        request = Order(self._databases, CLIENTS, self._seconds, log, retention)
-        self._measured[name].append(measure_apart(request))
+        log = f"sqlite:///{self._directory / file}"
+        request = MeasurementRequest(self._databases, CLIENTS, self._seconds, log, retention)
+        self._measured[name].append(measure_in_child(request))
 
-    def _compare(self, name: str, rounds: list[Measurement]) -> Result:
+    def _compare(self, name: str, rounds: list[Measurement]) -> BenchResult:
         result = summarise(name, CLIENTS, rounds)
         result = replace(result, memory_mb=median_memory(rounds))
         empty = self._measured[EMPTY]
@@ -88,7 +88,7 @@ class Growth:
         return replace(
             result,
             baseline=EMPTY,
-            ratio_to_baseline=ratio(rounds, empty),
-            p50_to_baseline=ratio_of_p50(rounds, empty),
-            memory_more_mb=more_memory(rounds, empty),
+            ratio_to_baseline=throughput_ratio(rounds, empty),
+            p50_to_baseline=p50_ratio(rounds, empty),
+            memory_more_mb=extra_memory(rounds, empty),
         )

@@ -22,34 +22,34 @@ from typing import Any
 
 from psycopg import AsyncConnection
 
-from syncpoint.coordinator.commands.bench.grouped_journal import GroupedJournal
-from syncpoint.coordinator.commands.bench.workload import MOVE, Case
+from syncpoint.coordinator.commands.bench.grouped_journal import GroupCommitJournal
+from syncpoint.coordinator.commands.bench.workload import UPDATE_BALANCE, BenchCase
 
 Connection = AsyncConnection[Any]
 
 
-class ByHand(Case):
+class HandwrittenCase(BenchCase):
     """Base class with connections and a concurrency limit. Subclasses implement `_run_transfer`."""
 
     def __init__(self, max_concurrency: int | None) -> None:
-        self._at_once = max_concurrency
+        self._max_concurrency = max_concurrency
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        size = min(clients, self._at_once or clients)
-        self._gate = asyncio.Semaphore(size)
+        size = min(clients, self._max_concurrency or clients)
+        self._semaphore = asyncio.Semaphore(size)
         self._stack = AsyncExitStack()
         self._idle = [[await self._connect(url) for url in urls] for _ in range(size)]
 
     async def transfer(self, source: int, target: int) -> None:
-        async with self._gate:
+        async with self._semaphore:
             connections = self._idle.pop()
-            await self._move(connections, source, target)
+            await self._run_transfer(connections, source, target)
             self._idle.append(connections)
 
     async def close(self) -> None:
         await self._stack.aclose()
 
-    async def _move(self, connections: list[Connection], source: int, target: int) -> None:
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         raise NotImplementedError
 
     async def _connect(self, url: str) -> Connection:
@@ -58,7 +58,7 @@ class ByHand(Case):
         )
 
 
-class TwoPhase(ByHand):
+class TwoPhaseBaseline(HandwrittenCase):
     """Prepares in parallel, then commits in parallel."""
 
     def __init__(self, max_concurrency: int | None) -> None:
@@ -66,21 +66,24 @@ class TwoPhase(ByHand):
         self._numbers = itertools.count()
         self._prefix = secrets.token_hex(8)
 
-    async def _move(self, connections: list[Connection], source: int, target: int) -> None:
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         first, second = connections
         number = next(self._numbers)
         name = f"hand:{self._prefix}:{number}"
         prepare = f"PREPARE TRANSACTION '{name}'".encode()
         commit = f"COMMIT PREPARED '{name}'".encode()
-        await asyncio.gather(_work(first, -1, source, prepare), _work(second, 1, target, prepare))
-        await self._decide(number)
+        await asyncio.gather(
+            _begin_and_update(first, -1, source, prepare),
+            _begin_and_update(second, 1, target, prepare),
+        )
+        await self._record_decision(number)
         await asyncio.gather(first.execute(commit), second.execute(commit))
 
-    async def _decide(self, number: int) -> None:
+    async def _record_decision(self, number: int) -> None:
         """Hook that runs after both databases have prepared."""
 
 
-class Logged(TwoPhase):
+class LoggedBaseline(TwoPhaseBaseline):
     """Two-phase commit with the simplest possible decision log, which any coordinator needs.
 
     The log is never read: there is no recovery.
@@ -91,22 +94,24 @@ class Logged(TwoPhase):
         directory = self._stack.enter_context(
             tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
         )
-        self._log = self._stack.enter_context(GroupedJournal(Path(directory) / "log.db"))
+        self._log = self._stack.enter_context(GroupCommitJournal(Path(directory) / "log.db"))
 
-    async def _decide(self, number: int) -> None:
-        await self._log.note(number, 0)
+    async def _record_decision(self, number: int) -> None:
+        await self._log.record_step(number, 0)
 
 
-class BestEffort(ByHand):
+class BestEffortBaseline(HandwrittenCase):
     """Plain COMMIT in both databases in parallel. A failure between them leaves half a transfer."""
 
-    async def _move(self, connections: list[Connection], source: int, target: int) -> None:
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         first, second = connections
-        await asyncio.gather(_work(first, -1, source), _work(second, 1, target))
+        await asyncio.gather(
+            _begin_and_update(first, -1, source), _begin_and_update(second, 1, target)
+        )
         await asyncio.gather(first.execute(b"COMMIT"), second.execute(b"COMMIT"))
 
 
-class OneDatabase(ByHand):
+class SingleDatabaseBaseline(HandwrittenCase):
     """A plain transaction in the first database, which holds both accounts."""
 
     changes = (0, 0)
@@ -114,17 +119,17 @@ class OneDatabase(ByHand):
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls[:1], clients)
 
-    async def _move(self, connections: list[Connection], source: int, target: int) -> None:
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         (connection,) = connections
-        await _work(connection, -1, source)
-        await connection.execute(MOVE, (1, target))
+        await _begin_and_update(connection, -1, source)
+        await connection.execute(UPDATE_BALANCE, (1, target))
         await connection.execute(b"COMMIT")
 
 
-async def _work(
+async def _begin_and_update(
     connection: Connection, amount: int, account: int, final_statement: bytes | None = None
 ) -> None:
     await connection.execute(b"BEGIN")
-    await connection.execute(MOVE, (amount, account))
+    await connection.execute(UPDATE_BALANCE, (amount, account))
     if final_statement is not None:
         await connection.execute(final_statement)

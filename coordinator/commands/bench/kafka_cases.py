@@ -19,30 +19,30 @@ import psycopg
 from aiokafka import AIOKafkaProducer  # type: ignore[import-untyped]
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.commands.bench.counting import LogUse, LogWatch
-from syncpoint.coordinator.commands.bench.handwritten import ByHand, Connection
-from syncpoint.coordinator.commands.bench.workload import MOVE, Case
+from syncpoint.coordinator.commands.bench.counting import LogUsage, LogUsageCounter
+from syncpoint.coordinator.commands.bench.handwritten import Connection, HandwrittenCase
+from syncpoint.coordinator.commands.bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.kafka import Kafka, Relay
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.location import KafkaMode
 from syncpoint.participants.kafka.outbox_table import CREATE, TABLE
 from syncpoint.participants.postgres import PostgreSQL
 
-DATABASE_AT_ONCE = 8
+DATABASE_CONCURRENCY = 8
 """The baseline's concurrency limit, equal to Syncpoint's default. Higher limits are slower."""
 
-PUBLISHED_SECONDS_MAX = 120.0
+PUBLISH_TIMEOUT = 120.0
 
 
-class Topic(msgspec.Struct, frozen=True):
+class BenchTopic(msgspec.Struct, frozen=True):
     """The topic that receives the records, and its bootstrap servers."""
 
     servers: str
     name: str
 
 
-class KafkaCase(Case):
+class KafkaCase(BenchCase):
     """Base class of the Kafka cases.
 
     Attributes:
@@ -53,7 +53,7 @@ class KafkaCase(Case):
 
     late: int | None = None
 
-    def __init__(self, topic: Topic) -> None:
+    def __init__(self, topic: BenchTopic) -> None:
         self._topic = topic
         self._numbers = itertools.count()
         self.sent = 0
@@ -63,16 +63,16 @@ class KafkaCase(Case):
         return b"%d" % next(self._numbers)
 
 
-class OneAfterTheOther(KafkaCase, ByHand):
+class DualWriteBaseline(KafkaCase, HandwrittenCase):
     """Hand-written dual write: the database commits in one phase, then Kafka does.
 
     A crash between them loses the record. Each client has a long-lived producer with its own
     transactional id.
     """
 
-    def __init__(self, topic: Topic) -> None:
+    def __init__(self, topic: BenchTopic) -> None:
         KafkaCase.__init__(self, topic)
-        ByHand.__init__(self, DATABASE_AT_ONCE)
+        HandwrittenCase.__init__(self, DATABASE_CONCURRENCY)
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
@@ -92,20 +92,20 @@ class OneAfterTheOther(KafkaCase, ByHand):
             await producer.send_and_wait(self._topic.name, value, key=b"%d" % source)
         self._producers.append(producer)
 
-    async def _move(self, connections: list[Connection], source: int, target: int) -> None:
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         (connection,) = connections
         await connection.execute(b"BEGIN")
-        await connection.execute(MOVE, (-1, source))
+        await connection.execute(UPDATE_BALANCE, (-1, source))
         await connection.execute(b"COMMIT")
 
 
-class Together(KafkaCase):
+class AtomicKafkaCase(KafkaCase):
     """Syncpoint with default settings and a log in a new file.
 
     The record is sent first, so that the brokers and the database work concurrently.
     """
 
-    def __init__(self, topic: Topic, mode: Mode) -> None:
+    def __init__(self, topic: BenchTopic, mode: KafkaMode) -> None:
         super().__init__(topic)
         self._mode = mode
 
@@ -115,7 +115,7 @@ class Together(KafkaCase):
         log = Path(self._stack.enter_context(directory)) / "syncpoint.db"
         (url,) = urls
         self._ledger = ledger = PostgreSQL("ledger", url)
-        self._events = events = self._kafka()
+        self._events = events = self._create_participant()
         self._coordinator = coordinator = Coordinator(
             f"sqlite:///{log}", cluster="bench", participants=[ledger, events]
         )
@@ -124,33 +124,33 @@ class Together(KafkaCase):
         async def transfer(source: int) -> None:
             await events.send(self._topic.name, self._next_value(), key=b"%d" % source)
             connection = await ledger.connection()
-            await connection.execute(MOVE, (-1, source))
+            await connection.execute(UPDATE_BALANCE, (-1, source))
 
         self._transfer = transfer
         await coordinator.open()
         opened_log = coordinator.engine().log
         assert isinstance(opened_log, SQLiteLog)
-        self._watch = LogWatch(opened_log)
+        self._counter = LogUsageCounter(opened_log)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source)
 
-    def log_use(self) -> LogUse:
-        return self._watch.use()
+    def log_usage(self) -> LogUsage:
+        return self._counter.usage()
 
     async def close(self) -> None:
         await self._coordinator.close()
         self._stack.close()
 
-    def _kafka(self) -> Kafka:
+    def _create_participant(self) -> Kafka:
         return Kafka("events", self._topic.servers, mode=self._mode)
 
 
-class Outbox(Together):
+class OutboxCase(AtomicKafkaCase):
     """Syncpoint in outbox mode, with a relay in the same process."""
 
-    def __init__(self, topic: Topic) -> None:
-        super().__init__(topic, Mode.OUTBOX)
+    def __init__(self, topic: BenchTopic) -> None:
+        super().__init__(topic, KafkaMode.OUTBOX)
         self._published = 0
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
@@ -158,18 +158,18 @@ class Outbox(Together):
             connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
             connection.execute(CREATE)
         await super().open(urls, clients)
-        relay = Relay(self._coordinator, self._events, progress=self._count)
+        relay = Relay(self._coordinator, self._events, progress=self._add_published)
         self._relay: asyncio.Task[None] = asyncio.create_task(relay.run())
 
     async def settle(self) -> None:
         self.late = self.sent - self._published
         try:
-            async with asyncio.timeout(PUBLISHED_SECONDS_MAX):
+            async with asyncio.timeout(PUBLISH_TIMEOUT):
                 while self._published < self.sent and not self._relay.done():
                     await asyncio.sleep(0.01)
         except TimeoutError:
             raise TransactionError(
-                f"{PUBLISHED_SECONDS_MAX:.0f} s after the last transfer, the relay has published "
+                f"{PUBLISH_TIMEOUT:.0f} s after the last transfer, the relay has published "
                 f"{self._published} of {self.sent} records"
             ) from None
 
@@ -179,10 +179,10 @@ class Outbox(Together):
             await self._relay
         await super().close()
 
-    def _count(self, published: int) -> None:
+    def _add_published(self, published: int) -> None:
         self._published += published
 
-    def _kafka(self) -> Kafka:
+    def _create_participant(self) -> Kafka:
         servers = self._topic.servers
         return Kafka("events", servers, mode=self._mode, outbox=self._ledger)
 
@@ -190,9 +190,9 @@ class Outbox(Together):
 BY_HAND, PREPARED, LAST_RESOURCE = "kafka-by-hand", "kafka-prepared", "kafka-last-resource"
 OUTBOX = "kafka-outbox"
 
-KAFKA_CASES: dict[str, Callable[[Topic], KafkaCase]] = {
-    BY_HAND: OneAfterTheOther,
-    PREPARED: lambda topic: Together(topic, Mode.PREPARED),
-    LAST_RESOURCE: lambda topic: Together(topic, Mode.LAST_RESOURCE),
-    OUTBOX: Outbox,
+KAFKA_CASES: dict[str, Callable[[BenchTopic], KafkaCase]] = {
+    BY_HAND: DualWriteBaseline,
+    PREPARED: lambda topic: AtomicKafkaCase(topic, KafkaMode.PREPARED),
+    LAST_RESOURCE: lambda topic: AtomicKafkaCase(topic, KafkaMode.LAST_RESOURCE),
+    OUTBOX: OutboxCase,
 }

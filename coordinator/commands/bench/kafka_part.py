@@ -12,30 +12,35 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from syncpoint.coordinator.commands.bench.cases import kafka_cases_for
-from syncpoint.coordinator.commands.bench.kafka_cases import BY_HAND, KAFKA_CASES, Topic
-from syncpoint.coordinator.commands.bench.results import Result, ratio, ratio_of_p50, summarise
-from syncpoint.coordinator.commands.bench.steps import BenchStep, turned
+from syncpoint.coordinator.commands.bench.cases import select_kafka_cases
+from syncpoint.coordinator.commands.bench.kafka_cases import BY_HAND, KAFKA_CASES, BenchTopic
+from syncpoint.coordinator.commands.bench.results import (
+    BenchResult,
+    p50_ratio,
+    summarise,
+    throughput_ratio,
+)
+from syncpoint.coordinator.commands.bench.steps import BenchStep, rotate
 from syncpoint.coordinator.commands.bench.topic_check import check_records
-from syncpoint.coordinator.commands.bench.workload import Databases, Measurement, measure
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement, measure
 from syncpoint.participants.kafka.embedded import Brokers
 
 PARTITIONS = 6
 
 
-class _Arrived(msgspec.Struct, frozen=True):
+class _RecordCounts(msgspec.Struct, frozen=True):
     """The number of records at the end of a measurement, and how many of them arrived late."""
 
     records: int
     late: int | None
 
 
-class KafkaPart:
+class KafkaBenchmark:
     """Measures the Kafka cases on the first database, starting the brokers if necessary."""
 
     def __init__(
         self,
-        databases: Databases,
+        databases: BenchDatabases,
         brokers: Brokers,
         clients: Sequence[int],
         rounds: int,
@@ -46,8 +51,8 @@ class KafkaPart:
         self._databases = databases
         self._rounds = rounds
         self._seconds = seconds
-        self._cases = {number: kafka_cases_for(number, only) for number in clients}
-        self._arrived: dict[tuple[int, str], list[_Arrived]] = {}
+        self._cases = {number: select_kafka_cases(number, only) for number in clients}
+        self._record_counts: dict[tuple[int, str], list[_RecordCounts]] = {}
         self._measured: dict[int, dict[str, list[Measurement]]] = {
             number: {name: [] for name in names} for number, names in self._cases.items()
         }
@@ -63,10 +68,12 @@ class KafkaPart:
                 yield BenchStep("warming Kafka up", partial(self._warm_up, number, name))
         for round_number in range(self._rounds):
             for number, names in self._cases.items():
-                for name in turned(names, round_number):
-                    yield BenchStep(f"{name}, {number} clients", partial(self._do, number, name))
+                for name in rotate(names, round_number):
+                    yield BenchStep(
+                        f"{name}, {number} clients", partial(self._measure_and_store, number, name)
+                    )
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
         return [
             self._compare(number, name, rounds)
@@ -81,26 +88,26 @@ class KafkaPart:
     def _warm_up(self, clients: int, name: str) -> None:
         self._measure(clients, name)
 
-    def _do(self, clients: int, name: str) -> None:
+    def _measure_and_store(self, clients: int, name: str) -> None:
         measurement, counts = self._measure(clients, name)
         self._measured[clients][name].append(measurement)
-        self._arrived.setdefault((clients, name), []).append(counts)
+        self._record_counts.setdefault((clients, name), []).append(counts)
 
-    def _measure(self, clients: int, name: str) -> tuple[Measurement, _Arrived]:
+    def _measure(self, clients: int, name: str) -> tuple[Measurement, _RecordCounts]:
         servers = self._brokers.bootstrap_servers
         topic = self._brokers.create_topic(f"bench-{secrets.token_hex(6)}", PARTITIONS)
-        case = KAFKA_CASES[name](Topic(servers, topic))
+        case = KAFKA_CASES[name](BenchTopic(servers, topic))
         processes = [
             broker.process_id for broker in self._brokers.each if broker.process_id is not None
         ]
         urls, database_processes = self._databases.urls[:1], self._databases.processes[:1]
-        databases = Databases(urls, (*database_processes, *processes))
+        databases = BenchDatabases(urls, (*database_processes, *processes))
         measurement = measure(case, databases, clients, self._seconds)
         check_records(servers, topic, case.sent)
-        return measurement, _Arrived(case.sent, case.late)
+        return measurement, _RecordCounts(case.sent, case.late)
 
-    def _compare(self, clients: int, name: str, rounds: list[Measurement]) -> Result:
-        counts = self._arrived[clients, name]
+    def _compare(self, clients: int, name: str, rounds: list[Measurement]) -> BenchResult:
+        counts = self._record_counts[clients, name]
         late = [count.late for count in counts if count.late is not None]
         result = replace(
             summarise(name, clients, rounds),
@@ -113,6 +120,6 @@ class KafkaPart:
         return replace(
             result,
             baseline=BY_HAND,
-            ratio_to_baseline=ratio(rounds, baseline),
-            p50_to_baseline=ratio_of_p50(rounds, baseline),
+            ratio_to_baseline=throughput_ratio(rounds, baseline),
+            p50_to_baseline=p50_ratio(rounds, baseline),
         )

@@ -1,6 +1,7 @@
 """Baseline: the same transfers with Narayana, WildFly's transaction manager, and its journal.
 
-`Narayana.java` runs them in a child process. On first use, Maven fetches the jars and compiles it
+`NarayanaBaseline.java` runs them in a child process. On first use, Maven fetches the jars and
+compiles it
 into the user's cache.
 """
 
@@ -23,29 +24,29 @@ from psycopg.conninfo import conninfo_to_dict
 from syncpoint.coordinator.commands.bench.counting import servers_cpu_seconds
 from syncpoint.coordinator.commands.bench.workload import (
     ACCOUNTS,
-    Case,
-    Databases,
+    BenchCase,
+    BenchDatabases,
     Measurement,
-    check,
-    clean,
-    sum_up,
+    build_measurement,
+    reset_databases,
+    verify_balances,
 )
-from syncpoint.coordinator.embedded.downloads import patiently
+from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.coordinator.runtime.files import cache_folder, one_at_a_time, tell_progress
+from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
 
 NARAYANA = "narayana"
-CONNECTIONS_MAX = 20
+MAX_CONNECTIONS = 20
 """Connections per database, as in a WildFly pool. Further clients wait for one."""
-WARM_UP_SECONDS_MOST = 5.0
+MAX_WARM_UP_SECONDS = 5.0
 """Limit of the warm-up, which otherwise lasts twice the measurement, for the JIT compiler."""
 
-_OLDEST_JAVA = 17
+_MIN_JAVA_VERSION = 17
 _PROGRAM = Path(__file__).with_name("Narayana.java")
 _PROJECT = Path(__file__).with_name("narayana.pom.xml")
 
 
-class _Load(msgspec.Struct, frozen=True):
+class _LoadResult(msgspec.Struct, frozen=True):
     """Result of one load period, as the Java program reports it. Times are in seconds."""
 
     elapsed: float
@@ -53,7 +54,7 @@ class _Load(msgspec.Struct, frozen=True):
     latencies: list[float]
 
 
-class Narayana:
+class NarayanaBaseline:
     """Runs the Java program, building it first if necessary.
 
     Raises:
@@ -61,25 +62,27 @@ class Narayana:
     """
 
     def __init__(self) -> None:
-        java, build = _find_java(), _find_made()
+        java, build = _find_java(), _find_or_build()
         class_path = os.pathsep.join((str(build / "classes"), str(build / "dependency" / "*")))
         self._command = (str(java), "-cp", class_path, _PROGRAM.stem)
 
-    def measure(self, databases: Databases, clients: int, seconds: float) -> Measurement:
+    def measure(self, databases: BenchDatabases, clients: int, seconds: float) -> Measurement:
         """Measure like `workload.measure`, with the same tables and the same verification."""
-        clean(databases)
+        reset_databases(databases)
         with self._running(databases, clients) as process:
-            warm_up = _load(process, min(2 * seconds, WARM_UP_SECONDS_MOST))
+            warm_up = _run_load(process, min(2 * seconds, MAX_WARM_UP_SECONDS))
             servers = servers_cpu_seconds(databases.processes)
-            load = _load(process, seconds)
+            load = _run_load(process, seconds)
             servers_after = servers_cpu_seconds(databases.processes)
-        check(databases, len(warm_up.latencies) + len(load.latencies), Case.changes)
-        return sum_up(load.latencies, load.elapsed, load.cpu, (servers, servers_after))
+        verify_balances(databases, len(warm_up.latencies) + len(load.latencies), BenchCase.changes)
+        return build_measurement(load.latencies, load.elapsed, load.cpu, (servers, servers_after))
 
     @contextmanager
-    def _running(self, databases: Databases, clients: int) -> Iterator[subprocess.Popen[bytes]]:
+    def _running(
+        self, databases: BenchDatabases, clients: int
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """Run the program. If it exits early, raise `TransactionError` with its last error line."""
-        numbers = (clients, min(clients, CONNECTIONS_MAX), ACCOUNTS)
+        numbers = (clients, min(clients, MAX_CONNECTIONS), ACCOUNTS)
         with (
             tempfile.TemporaryDirectory(prefix="syncpoint-bench-") as directory,
             Path(directory, "errors").open("w+b") as errors,
@@ -94,7 +97,7 @@ class Narayana:
             ) as process,
         ):
             try:
-                _tell(process, *map(_jdbc_url, databases.urls))
+                _send_lines(process, *map(_jdbc_url, databases.urls))
                 yield process
             except EOFError:
                 process.wait()
@@ -108,17 +111,17 @@ class Narayana:
                 process.kill()
 
 
-def _load(process: subprocess.Popen[bytes], seconds: float) -> _Load:
+def _run_load(process: subprocess.Popen[bytes], seconds: float) -> _LoadResult:
     """Run transfers for `seconds`. Raise `EOFError` if the program has exited."""
     assert process.stdout is not None
-    _tell(process, str(seconds))
+    _send_lines(process, str(seconds))
     for line in process.stdout:
         if line.startswith(b"{"):  # Java itself may have warnings
-            return msgspec.json.decode(line, type=_Load)
+            return msgspec.json.decode(line, type=_LoadResult)
     raise EOFError
 
 
-def _tell(process: subprocess.Popen[bytes], *lines: str) -> None:
+def _send_lines(process: subprocess.Popen[bytes], *lines: str) -> None:
     """Write lines to the program's stdin. If it has exited, the next read detects that."""
     assert process.stdin is not None
     with suppress(BrokenPipeError):
@@ -136,7 +139,7 @@ def _jdbc_url(url: str) -> str:
 
 def _find_java() -> Path:
     """Return the Java that Maven uses, which must be recent enough and include a compiler."""
-    hint = f"install Maven and a JDK of Java {_OLDEST_JAVA} or newer"
+    hint = f"install Maven and a JDK of Java {_MIN_JAVA_VERSION} or newer"
     if shutil.which("mvn") is None:
         raise ConfigurationError(f"there is no program `mvn`: {hint}")
     try:
@@ -149,30 +152,30 @@ def _find_java() -> Path:
     if match is None:
         raise ConfigurationError(f"`mvn -version` names no Java ({one_line(output)}): {hint}")
     home = Path(match[2].strip())
-    if int(match[1]) < _OLDEST_JAVA or not (home / "bin" / "javac").exists():
+    if int(match[1]) < _MIN_JAVA_VERSION or not (home / "bin" / "javac").exists():
         raise ConfigurationError(
             f"Maven runs with Java {match[1]} in {home}: {hint}, and let JAVA_HOME name it"
         )
     return home / "bin" / "java"
 
 
-def _find_made() -> Path:
+def _find_or_build() -> Path:
     """Return the directory with the jars and classes, building it on first use."""
     content = _PROJECT.read_bytes() + _PROGRAM.read_bytes()
-    target = cache_folder() / f"narayana-{hashlib.sha256(content).hexdigest()[:16]}"
-    with one_at_a_time(target.with_suffix(".lock")):
+    target = cache_directory() / f"narayana-{hashlib.sha256(content).hexdigest()[:16]}"
+    with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
-            _make(target)
+            _build(target)
     return target
 
 
-def _make(target: Path) -> None:
+def _build(target: Path) -> None:
     """Build in a temporary directory, then rename it to `target` atomically."""
-    tell_progress("fetching Narayana with Maven, 22 MB, and compiling its transfers, once")
+    print_progress("fetching Narayana with Maven, 22 MB, and compiling its transfers, once")
     with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as directory:
         build = Path(directory) / "made"
         goals = ("compiler:compile", "dependency:copy-dependencies")
-        patiently(lambda: _run_maven("-q", "-f", str(_PROJECT), f"-Dmade={build}", *goals))
+        retry_download(lambda: _run_maven("-q", "-f", str(_PROJECT), f"-Dmade={build}", *goals))
         build.rename(target)
 
 

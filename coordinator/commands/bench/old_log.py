@@ -15,10 +15,10 @@ from pathlib import Path
 
 import apsw
 
-from syncpoint.coordinator.commands.bench.records import Commits
+from syncpoint.coordinator.commands.bench.records import CommitFactory
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.rows import insertion
+from syncpoint.coordinator.log.rows import encode_proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import LogId, TransactionId, id_floor
 
@@ -28,14 +28,14 @@ _OLDEST_MS = 2 * 3_600_000
 _SPREAD_MS = 3_600_000
 
 
-def fill(path: Path, finished: int) -> Generator[int, None, None]:
+def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
     """Create a log with `finished` transactions in `CHUNKS` steps, yielding the count so far.
 
     The file must not be opened elsewhere until the last step is done.
     """
-    log = asyncio.run(_create(path))
+    log = asyncio.run(_create_log(path))
     oldest_ms = int(time.time() * 1000) - _OLDEST_MS
-    commits = Commits(log)
+    commits = CommitFactory(log)
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         # Everything is fsynced at the end, when the last connection closes.
@@ -51,8 +51,12 @@ def fill(path: Path, finished: int) -> Generator[int, None, None]:
                     "INSERT INTO record (id, decision, unmarked, answer, unfinished) "
                     "VALUES (?, ?, x'', NULL, 0)",
                     (
-                        _row(
-                            commits, log, id_of(oldest_ms + _SPREAD_MS * number // finished, number)
+                        _build_row(
+                            commits,
+                            log,
+                            create_transaction_id(
+                                oldest_ms + _SPREAD_MS * number // finished, number
+                            ),
                         )
                         for number in range(begin, end)
                     ),
@@ -62,7 +66,7 @@ def fill(path: Path, finished: int) -> Generator[int, None, None]:
         connection.close()
 
 
-async def _create(path: Path) -> LogId:
+async def _create_log(path: Path) -> LogId:
     log = SQLiteLog(path)
     try:
         return (await log.open()).id
@@ -70,11 +74,13 @@ async def _create(path: Path) -> LogId:
         await log.close()
 
 
-def id_of(unix_ms: int, number: int) -> TransactionId:
+def create_transaction_id(unix_ms: int, number: int) -> TransactionId:
     """Return an id with the given timestamp, made unique by `number`."""
     return TransactionId(f"{id_floor(unix_ms)[:-12]}{number:012x}")
 
 
-def _row(commits: Commits, log: LogId, transaction: TransactionId) -> tuple[bytes, bytes]:
-    new = insertion(Proposal(transaction, commits.of(transaction)), log)
+def _build_row(
+    commits: CommitFactory, log: LogId, transaction: TransactionId
+) -> tuple[bytes, bytes]:
+    new = encode_proposal(Proposal(transaction, commits.create_decision(transaction)), log)
     return new.id, new.decision

@@ -14,23 +14,23 @@ from contextlib import ExitStack
 
 import msgspec
 
-from syncpoint.coordinator.commands.bench.syncpoint import Syncpoint
+from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
 from syncpoint.coordinator.commands.bench.workload import (
-    Databases,
+    BenchDatabases,
     Measurement,
-    check,
-    clean,
     measure_share,
+    reset_databases,
+    verify_balances,
 )
 from syncpoint.coordinator.errors import TransactionError
 
 READY = b"."
 
 
-class Order(msgspec.Struct, frozen=True):
+class MeasurementRequest(msgspec.Struct, frozen=True):
     """Request to measure Syncpoint transfers on one log. `retention` is in seconds."""
 
-    databases: Databases
+    databases: BenchDatabases
     clients: int
     """The number of clients in this process."""
     seconds: float
@@ -42,31 +42,31 @@ class Order(msgspec.Struct, frozen=True):
     """The total number of processes; `process` is this one's index."""
 
 
-def measure_apart(request: Order) -> Measurement:
+def measure_in_child(request: MeasurementRequest) -> Measurement:
     """Run one measurement in a child process. Raises as `measure_in_children` does."""
-    (measurement,) = measure_side_by_side([request])
+    (measurement,) = measure_in_children([request])
     return measurement
 
 
-def measure_side_by_side(requests: Sequence[Order]) -> list[Measurement]:
+def measure_in_children(requests: Sequence[MeasurementRequest]) -> list[Measurement]:
     """Run one child process per request. They start measuring together once all are ready.
 
     Raises:
         TransactionError: Money was lost, or a child failed; the message quotes its last line.
     """
     databases = requests[0].databases
-    clean(databases)
+    reset_databases(databases)
     with ExitStack() as stack, ThreadPoolExecutor(len(requests)) as threads:
-        processes = [_start(stack) for _ in requests]
+        processes = [_start_child(stack) for _ in requests]
         for process in processes:
             assert process.stdout is not None
             process.stdout.read(len(READY))
-        outcome = list(threads.map(_measured, processes, requests))
-    check(databases, sum(transfers for _, transfers in outcome), Syncpoint.changes)
+        outcome = list(threads.map(_run_request, processes, requests))
+    verify_balances(databases, sum(transfers for _, transfers in outcome), SyncpointCase.changes)
     return [measurement for measurement, _ in outcome]
 
 
-def _start(stack: ExitStack) -> subprocess.Popen[bytes]:
+def _start_child(stack: ExitStack) -> subprocess.Popen[bytes]:
     # In a separate session, Ctrl-C reaches only the parent, which kills the child.
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint.coordinator.commands.bench.one_process"],
@@ -80,7 +80,9 @@ def _start(stack: ExitStack) -> subprocess.Popen[bytes]:
     return process
 
 
-def _measured(process: subprocess.Popen[bytes], request: Order) -> tuple[Measurement, int]:
+def _run_request(
+    process: subprocess.Popen[bytes], request: MeasurementRequest
+) -> tuple[Measurement, int]:
     output, errors = process.communicate(msgspec.json.encode(request))
     if process.returncode != 0:
         lines = errors.decode(errors="replace").strip().splitlines() or ["no error output"]
@@ -92,10 +94,10 @@ def main() -> None:
     """Run as the child process."""
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=MeasurementRequest)
     outcome = asyncio.run(
         measure_share(
-            Syncpoint(log=request.log, retention=request.retention),
+            SyncpointCase(log=request.log, retention=request.retention),
             request.databases,
             request.clients,
             request.seconds,

@@ -14,26 +14,28 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 
 PARTICIPANTS = ("accounts", "ledger")
 
 
-class Commits:
+class CommitFactory:
     """Creates commit decisions for one member, with branch ids generated from `seed`."""
 
     def __init__(self, log: LogId, seed: int = 0) -> None:
         self._log = log
-        self._numbers = random.Random(seed)
-        self._member = MemberId(self._digits())
+        self._rng = random.Random(seed)
+        self._member = MemberId(self._random_id())
         # As large as real ones: an xid8, a system identifier and a timeline.
-        self._tokens = [BranchToken(10_000_000 + index, 7 << 60, 1).encode() for index in range(2)]
+        self._tokens = [
+            PostgresBranchToken(10_000_000 + index, 7 << 60, 1).encode() for index in range(2)
+        ]
 
-    def of(self, transaction: TransactionId) -> Decision:
+    def create_decision(self, transaction: TransactionId) -> Decision:
         """Return a decision to commit `transaction` in both databases."""
         branches = [
             Branch(
-                Xid(self._log, self._member, transaction, BranchId(self._digits())),
+                Xid(self._log, self._member, transaction, BranchId(self._random_id())),
                 participant,
                 token,
             )
@@ -41,5 +43,5 @@ class Commits:
         ]
         return Decision(Verdict.COMMIT, tuple(branches))
 
-    def _digits(self) -> str:
-        return f"{self._numbers.getrandbits(64):016x}"
+    def _random_id(self) -> str:
+        return f"{self._rng.getrandbits(64):016x}"

@@ -16,7 +16,7 @@ from syncpoint.coordinator.commands.bench.workload import Measurement
 Rounds = Sequence[Measurement]
 
 
-class Result(msgspec.Struct, frozen=True, omit_defaults=True):
+class BenchResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """Summary of one case at one client count. The fields appear in `--json`."""
 
     case: str
@@ -48,10 +48,10 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     """Records that arrived after the last transfer of their round had finished."""
 
 
-def summarise(case: str, clients: int, rounds: Rounds) -> Result:
+def summarise(case: str, clients: int, rounds: Rounds) -> BenchResult:
     """Return the medians and the spread of the rounds, without ratios."""
     rates = [measurement.per_second for measurement in rounds]
-    return Result(
+    return BenchResult(
         case=case,
         clients=clients,
         per_second=round(statistics.median(rates), 1),
@@ -68,7 +68,7 @@ def summarise(case: str, clients: int, rounds: Rounds) -> Result:
     )
 
 
-def best(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
+def find_fastest(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
     """Return the measured case with the highest median throughput, or None."""
     candidates = [name for name in names if measured.get(name)]
     return max(
@@ -78,17 +78,17 @@ def best(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
     )
 
 
-def ratio(measured: Rounds, baseline: Rounds) -> float | None:
+def throughput_ratio(measured: Rounds, baseline: Rounds) -> float | None:
     """Return the median of the per-round throughput ratios."""
-    return _ratio(
+    return _median_ratio(
         [measurement.per_second for measurement in measured],
         [measurement.per_second for measurement in baseline],
     )
 
 
-def ratio_of_p50(measured: Rounds, baseline: Rounds) -> float | None:
+def p50_ratio(measured: Rounds, baseline: Rounds) -> float | None:
     """Return the median of the per-round p50 ratios."""
-    return _ratio(
+    return _median_ratio(
         [measurement.p50_ms for measurement in measured],
         [measurement.p50_ms for measurement in baseline],
     )
@@ -99,7 +99,7 @@ def median_memory(rounds: Rounds) -> float | None:
     return _median([measurement.memory_mb for measurement in rounds], digits=1)
 
 
-def more_memory(measured: Rounds, baseline: Rounds) -> float | None:
+def extra_memory(measured: Rounds, baseline: Rounds) -> float | None:
     """Return the difference between the median peak memories, in MB."""
     measured_mb, baseline_mb = median_memory(measured), median_memory(baseline)
     return (
@@ -107,7 +107,7 @@ def more_memory(measured: Rounds, baseline: Rounds) -> float | None:
     )
 
 
-def _ratio(measured: Sequence[float], baseline: Sequence[float]) -> float | None:
+def _median_ratio(measured: Sequence[float], baseline: Sequence[float]) -> float | None:
     # After an interruption, one case may have one round more than the other.
     return _median([a / b for a, b in zip(measured, baseline, strict=False)], digits=3)
 

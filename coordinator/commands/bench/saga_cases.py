@@ -16,22 +16,22 @@ from pathlib import Path
 from psycopg import AsyncConnection
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.commands.bench.counting import LogUse, LogWatch
-from syncpoint.coordinator.commands.bench.grouped_journal import GroupedJournal
+from syncpoint.coordinator.commands.bench.counting import LogUsage, LogUsageCounter
+from syncpoint.coordinator.commands.bench.grouped_journal import GroupCommitJournal
 from syncpoint.coordinator.commands.bench.handwritten import Connection
-from syncpoint.coordinator.commands.bench.old_sagas import fill
-from syncpoint.coordinator.commands.bench.workload import MOVE, Case
+from syncpoint.coordinator.commands.bench.old_sagas import prefill_sagas
+from syncpoint.coordinator.commands.bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL
 from syncpoint.saga import Sagas
-from syncpoint.saga.definition import DecoratesKnown, DecoratesPlain
+from syncpoint.saga.definition import ExactlyOnceStepDecorator, PlainStepDecorator
 
 STEPS = 3
-AT_ONCE = 8
+POOL_SIZE = 8
 """Connections per database, equal to Syncpoint's default concurrency limit."""
 
 
-class SagaCase(Case):
+class SagaCase(BenchCase):
     """Base class of saga cases. `does_nothing` omits the UPDATE, to measure the overhead alone."""
 
     def __init__(self, *, does_nothing: bool = False) -> None:
@@ -44,7 +44,7 @@ class SagaCase(Case):
         for url in urls:
             queue: asyncio.LifoQueue[Connection] = asyncio.LifoQueue()
             self._idle.append(queue)
-            for _ in range(min(clients, AT_ONCE)):
+            for _ in range(min(clients, POOL_SIZE)):
                 connecting = AsyncConnection.connect(url, autocommit=True)
                 queue.put_nowait(await self._stack.enter_async_context(await connecting))
 
@@ -60,22 +60,22 @@ class SagaCase(Case):
         finally:
             self._idle[step].put_nowait(connection)
 
-    async def take(self, step: int, account: int) -> None:
+    async def debit(self, step: int, account: int) -> None:
         """Debit one unit from `account` in this step's database."""
         if not self._does_nothing:
             async with self.connection(step) as connection:
-                await connection.execute(MOVE, (-1, account))
+                await connection.execute(UPDATE_BALANCE, (-1, account))
 
 
-class NoJournal(SagaCase):
+class NoJournalBaseline(SagaCase):
     """Hand-written loop without a journal. A crash leaves unknown sagas half done."""
 
     async def transfer(self, source: int, target: int) -> None:
         for step in range(STEPS):
-            await self.take(step, source)
+            await self.debit(step, source)
 
 
-class OwnJournal(SagaCase):
+class JournalBaseline(SagaCase):
     """Hand-written loop that journals the start of a saga and each finished step.
 
     The journal would allow resuming after a crash, but recovery is not implemented.
@@ -86,16 +86,18 @@ class OwnJournal(SagaCase):
         directory = self._stack.enter_context(
             tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
         )
-        self._journal = self._stack.enter_context(GroupedJournal(Path(directory) / "journal.db"))
+        self._journal = self._stack.enter_context(
+            GroupCommitJournal(Path(directory) / "journal.db")
+        )
 
     async def transfer(self, source: int, target: int) -> None:
         saga = await self._journal.begin(b"%d" % source)
         for step in range(STEPS):
-            await self.take(step, source)
-            await self._journal.note(saga, step)
+            await self.debit(step, source)
+            await self._journal.record_step(saga, step)
 
 
-class Plain(SagaCase):
+class PlainStepsCase(SagaCase):
     """Syncpoint saga with plain steps, default settings and a log in a new file.
 
     The log is prefilled with `ended` finished sagas.
@@ -103,15 +105,15 @@ class Plain(SagaCase):
 
     def __init__(self, *, does_nothing: bool = False, ended: int = 0) -> None:
         super().__init__(does_nothing=does_nothing)
-        self._ended = ended
+        self._finished = ended
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
         directory = self._stack.enter_context(
             tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
         )
-        if self._ended:
-            await fill(Path(directory) / "syncpoint.db", self._ended)
+        if self._finished:
+            await prefill_sagas(Path(directory) / "syncpoint.db", self._finished)
         self.participants = [PostgreSQL(f"part{n}", url) for n, url in enumerate(urls)]
         coordinator = Coordinator(
             f"sqlite:///{directory}/syncpoint.db", cluster="bench", participants=self.participants
@@ -122,33 +124,33 @@ class Plain(SagaCase):
         await self.prepare()
         log = coordinator.engine().log
         assert isinstance(log, SQLiteLog)
-        self._watch = LogWatch(log)
+        self._counter = LogUsageCounter(log)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._buy(source)
 
-    def log_use(self) -> LogUse:
-        return self._watch.use()
+    def log_usage(self) -> LogUsage:
+        return self._counter.usage()
 
     async def prepare(self) -> None:
         """Create the tables that the steps need."""
 
-    def decorated(self, step: int) -> DecoratesPlain | DecoratesKnown:
+    def step_decorator(self, step: int) -> PlainStepDecorator | ExactlyOnceStepDecorator:
         """Return the `@sagas.step` decorator for this step."""
         return self.sagas.step(harmless=True, name=f"take{step}")
 
-    async def work(self, step: int, account: int) -> None:
+    async def run_step(self, step: int, account: int) -> None:
         """Run the body of this step."""
-        await self.take(step, account)
+        await self.debit(step, account)
 
     def _define(self) -> Callable[[int], Awaitable[None]]:
         steps = []
         for number in range(STEPS):
 
             async def take(account: int, number: int = number) -> None:
-                await self.work(number, account)
+                await self.run_step(number, account)
 
-            steps.append(self.decorated(number)(take))
+            steps.append(self.step_decorator(number)(take))
 
         @self.sagas.saga
         async def buy(account: int) -> None:
@@ -158,28 +160,28 @@ class Plain(SagaCase):
         return buy
 
 
-class Barrier(Plain):
+class BarrierStepsCase(PlainStepsCase):
     """Saga whose steps take effect exactly once, through a barrier row in a local transaction."""
 
     async def prepare(self) -> None:
         for participant in self.participants:
             await participant.barriers.create()
 
-    def decorated(self, step: int) -> DecoratesKnown:
+    def step_decorator(self, step: int) -> ExactlyOnceStepDecorator:
         participant = self.participants[step]
         return self.sagas.step(barrier=participant, harmless=True, name=f"take{step}")
 
-    async def work(self, step: int, account: int) -> None:
+    async def run_step(self, step: int, account: int) -> None:
         async with self.connection(step) as connection, self.sagas.barrier(connection):
-            await connection.execute(MOVE, (-1, account))
+            await connection.execute(UPDATE_BALANCE, (-1, account))
 
 
-class Transactional(Plain):
+class TransactionalStepsCase(PlainStepsCase):
     """Saga whose steps are global transactions: exactly once, even across several databases."""
 
-    def decorated(self, step: int) -> DecoratesKnown:
+    def step_decorator(self, step: int) -> ExactlyOnceStepDecorator:
         return self.sagas.step(transactional=True, harmless=True, name=f"take{step}")
 
-    async def work(self, step: int, account: int) -> None:
+    async def run_step(self, step: int, account: int) -> None:
         connection = await self.participants[step].connection()
-        await connection.execute(MOVE, (-1, account))
+        await connection.execute(UPDATE_BALANCE, (-1, account))

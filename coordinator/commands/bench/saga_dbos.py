@@ -18,7 +18,7 @@ from syncpoint.coordinator.commands.bench.saga_databases import create_database
 _Step = Callable[[int], Awaitable[None]]
 
 
-class Steps(SagaCase):
+class DBOSStepsCase(SagaCase):
     """DBOS workflow with plain steps, whose results are recorded after their work."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
@@ -43,7 +43,7 @@ class Steps(SagaCase):
 
         def step(number: int) -> _Step:
             async def take(account: int) -> None:
-                await self.take(number, account)
+                await self.debit(number, account)
 
             decorated: _Step = dbos.step(name=f"take{number}")(take)
             return decorated
@@ -62,7 +62,7 @@ class Steps(SagaCase):
             connection.execute(f"DROP DATABASE {self._journal} WITH (FORCE)".encode())
 
 
-class Datasource(Steps):
+class DBOSDatasourceCase(DBOSStepsCase):
     """DBOS workflow with datasource steps, whose results commit with their work."""
 
     async def define(self, dbos: Any, urls: Sequence[str]) -> list[_Step]:

@@ -9,12 +9,17 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from syncpoint.coordinator.commands.bench import saga_cases, saga_dbos
-from syncpoint.coordinator.commands.bench.results import Result, ratio, ratio_of_p50, summarise
+from syncpoint.coordinator.commands.bench.results import (
+    BenchResult,
+    p50_ratio,
+    summarise,
+    throughput_ratio,
+)
 from syncpoint.coordinator.commands.bench.saga_cases import STEPS, SagaCase
 from syncpoint.coordinator.commands.bench.saga_databases import create_database
-from syncpoint.coordinator.commands.bench.steps import BenchStep, turned
-from syncpoint.coordinator.commands.bench.workload import Databases, Measurement, measure
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.bench.steps import BenchStep, rotate
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement, measure
+from syncpoint.coordinator.commands.telling import notify
 
 SAGAS = "sagas"
 BY_HAND, JOURNAL = "saga-by-hand", "saga-by-hand-journal"
@@ -22,20 +27,20 @@ PLAIN, BARRIER, TRANSACTIONAL = "saga-plain", "saga-barrier", "saga-transactiona
 DBOS, DATASOURCE = "saga-dbos", "saga-dbos-datasource"
 EMPTY, DBOS_EMPTY = "saga-plain-empty", "saga-dbos-empty"
 OLD = "saga-plain-old"
-ENDED = 200_000
+FINISHED_SAGAS = 200_000
 """The number of finished sagas in the log of the case `OLD`."""
 
 SAGA_CASES: dict[str, Callable[[], SagaCase]] = {
-    BY_HAND: saga_cases.NoJournal,
-    JOURNAL: saga_cases.OwnJournal,
-    PLAIN: saga_cases.Plain,
-    OLD: lambda: saga_cases.Plain(ended=ENDED),
-    BARRIER: saga_cases.Barrier,
-    TRANSACTIONAL: saga_cases.Transactional,
-    DBOS: saga_dbos.Steps,
-    DATASOURCE: saga_dbos.Datasource,
-    EMPTY: lambda: saga_cases.Plain(does_nothing=True),
-    DBOS_EMPTY: lambda: saga_dbos.Steps(does_nothing=True),
+    BY_HAND: saga_cases.NoJournalBaseline,
+    JOURNAL: saga_cases.JournalBaseline,
+    PLAIN: saga_cases.PlainStepsCase,
+    OLD: lambda: saga_cases.PlainStepsCase(ended=FINISHED_SAGAS),
+    BARRIER: saga_cases.BarrierStepsCase,
+    TRANSACTIONAL: saga_cases.TransactionalStepsCase,
+    DBOS: saga_dbos.DBOSStepsCase,
+    DATASOURCE: saga_dbos.DBOSDatasourceCase,
+    EMPTY: lambda: saga_cases.PlainStepsCase(does_nothing=True),
+    DBOS_EMPTY: lambda: saga_dbos.DBOSStepsCase(does_nothing=True),
 }
 
 BASELINES = {
@@ -48,17 +53,17 @@ BASELINES = {
 """The baseline of each case. Cases not listed are compared with DBOS steps."""
 
 
-def saga_cases_for(only: Collection[str]) -> list[str]:
+def select_saga_cases(only: Collection[str]) -> list[str]:
     """Return the saga cases that `only` selects."""
     return [name for name in SAGA_CASES if name in only or SAGAS in only]
 
 
-class SagaPart:
+class SagaBenchmark:
     """Measures the saga cases on three databases of the first server."""
 
     def __init__(
         self,
-        databases: Databases,
+        databases: BenchDatabases,
         clients: Sequence[int],
         rounds: int,
         seconds: float,
@@ -66,12 +71,12 @@ class SagaPart:
     ) -> None:
         url = databases.urls[0]
         urls = tuple(create_database(url, f"saga{number}") for number in range(STEPS))
-        self._databases = Databases(urls, databases.processes[:1])
+        self._databases = BenchDatabases(urls, databases.processes[:1])
         self._rounds = rounds
         self._seconds = seconds
-        self._names = saga_cases_for(only)
+        self._names = select_saga_cases(only)
         if find_spec("dbos") is None and any("dbos" in name for name in self._names):
-            tell("DBOS is not measured: pip install dbos")
+            notify("DBOS is not measured: pip install dbos")
             self._names = [name for name in self._names if "dbos" not in name]
         self._measured: dict[int, dict[str, list[Measurement]]] = {
             number: {name: [] for name in self._names} for number in clients
@@ -81,10 +86,12 @@ class SagaPart:
         """Yield one step per measurement."""
         for round_number in range(self._rounds):
             for clients in self._measured:
-                for name in turned(self._names, round_number):
-                    yield BenchStep(f"{name}, {clients} clients", partial(self._do, clients, name))
+                for name in rotate(self._names, round_number):
+                    yield BenchStep(
+                        f"{name}, {clients} clients", partial(self._measure, clients, name)
+                    )
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
         return [
             _compare(name, clients, measured)
@@ -93,22 +100,22 @@ class SagaPart:
             if rounds
         ]
 
-    def _do(self, clients: int, name: str) -> None:
+    def _measure(self, clients: int, name: str) -> None:
         measurement = measure(SAGA_CASES[name](), self._databases, clients, self._seconds)
         self._measured[clients][name].append(measurement)
 
 
-def _compare(name: str, clients: int, measured: dict[str, list[Measurement]]) -> Result:
+def _compare(name: str, clients: int, measured: dict[str, list[Measurement]]) -> BenchResult:
     rounds, result = measured[name], summarise(name, clients, measured[name])
     journal_rounds = measured.get(JOURNAL)
     if journal_rounds:
-        result = replace(result, ratio_to_journal=ratio(rounds, journal_rounds))
+        result = replace(result, ratio_to_journal=throughput_ratio(rounds, journal_rounds))
     baseline = BASELINES.get(name, DBOS)
     if not measured.get(baseline):
         return result
     return replace(
         result,
         baseline=baseline,
-        ratio_to_baseline=ratio(rounds, measured[baseline]),
-        p50_to_baseline=ratio_of_p50(rounds, measured[baseline]),
+        ratio_to_baseline=throughput_ratio(rounds, measured[baseline]),
+        p50_to_baseline=p50_ratio(rounds, measured[baseline]),
     )

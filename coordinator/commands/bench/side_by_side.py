@@ -9,69 +9,73 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from syncpoint.coordinator.commands.bench.one_process import Order, measure_side_by_side
-from syncpoint.coordinator.commands.bench.results import Result, ratio, summarise
-from syncpoint.coordinator.commands.bench.steps import BenchStep, NewLog, turned
-from syncpoint.coordinator.commands.bench.workload import Databases, Measurement
+from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest, measure_in_children
+from syncpoint.coordinator.commands.bench.results import BenchResult, summarise, throughput_ratio
+from syncpoint.coordinator.commands.bench.steps import BenchStep, LogFactory, rotate
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement
 
 CLIENTS = 32
 """The total over all processes."""
-NUMBERS = (1, 2, 4)
+PROCESS_COUNTS = (1, 2, 4)
 PROCESSES = "processes"
 
 
-class SideBySide:
+class MultiprocessBenchmark:
     """Measures a file log and each of `logs`, whose keys become suffixes of the case names."""
 
     def __init__(
         self,
-        databases: Databases,
+        databases: BenchDatabases,
         rounds: int,
         seconds: float,
         directory: Path,
-        logs: Mapping[str, NewLog],
+        logs: Mapping[str, LogFactory],
     ) -> None:
         self._databases = databases
         self._rounds = rounds
         self._seconds = seconds
-        self._folder = directory
+        self._directory = directory
         self._logs = logs
         self._measured: dict[tuple[str, int], list[Measurement]] = {
-            (log, number): [] for log in ("file", *logs) for number in NUMBERS
+            (log, number): [] for log in ("file", *logs) for number in PROCESS_COUNTS
         }
 
     def steps(self) -> Iterator[BenchStep]:
         """Yield one step per measurement."""
         for round_number in range(self._rounds):
-            for log, number in turned(list(self._measured), round_number):
-                yield BenchStep(_name(log, number), partial(self._do, log, number))
+            for log, number in rotate(list(self._measured), round_number):
+                yield BenchStep(_case_name(log, number), partial(self._measure, log, number))
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
         return [self._compare(*key) for key, rounds in self._measured.items() if rounds]
 
-    def _do(self, log: str, number: int) -> None:
-        file = f"sqlite:///{self._folder}/{PROCESSES}-{secrets.token_hex(4)}"
+    def _measure(self, log: str, number: int) -> None:
+        file = f"sqlite:///{self._directory}/{PROCESSES}-{secrets.token_hex(4)}"
         url = self._logs[log]() if log in self._logs else file
-        request = Order(self._databases, CLIENTS // number, self._seconds, url, processes=number)
+        request = MeasurementRequest(
+            self._databases, CLIENTS // number, self._seconds, url, processes=number
+        )
         requests = [replace(request, process=index) for index in range(number)]
-        self._measured[log, number].append(_together(measure_side_by_side(requests)))
+        self._measured[log, number].append(_combine(measure_in_children(requests)))
 
-    def _compare(self, log: str, number: int) -> Result:
-        rounds, alone = self._measured[log, number], self._measured[log, NUMBERS[0]]
-        result = summarise(_name(log, number), CLIENTS, rounds)
+    def _compare(self, log: str, number: int) -> BenchResult:
+        rounds, alone = self._measured[log, number], self._measured[log, PROCESS_COUNTS[0]]
+        result = summarise(_case_name(log, number), CLIENTS, rounds)
         if not alone:
             return result
         return replace(
-            result, baseline=_name(log, NUMBERS[0]), ratio_to_baseline=ratio(rounds, alone)
+            result,
+            baseline=_case_name(log, PROCESS_COUNTS[0]),
+            ratio_to_baseline=throughput_ratio(rounds, alone),
         )
 
 
-def _name(log: str, number: int) -> str:
+def _case_name(log: str, number: int) -> str:
     return f"{PROCESSES}-{number}-{log}"
 
 
-def _together(measurements: Sequence[Measurement]) -> Measurement:
+def _combine(measurements: Sequence[Measurement]) -> Measurement:
     """Combine the processes' measurements: total throughput, mean CPU time, worst latencies."""
     rate = sum(measurement.per_second for measurement in measurements)
     return Measurement(

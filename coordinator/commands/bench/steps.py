@@ -7,12 +7,12 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.commands.bench.results import Result
+from syncpoint.coordinator.commands.bench.results import BenchResult
 
 _T = TypeVar("_T")
 
 
-NewLog = Callable[[], str]
+LogFactory = Callable[[], str]
 """Returns the URL of a new decision log."""
 
 
@@ -20,20 +20,20 @@ class BenchStep(msgspec.Struct, frozen=True):
     """A few seconds of work, usually one measurement."""
 
     label: str
-    do: Callable[[], None]
+    run: Callable[[], None]
 
 
-class Part(Protocol):
+class BenchPart(Protocol):
     """A group of cases that are compared with each other."""
 
     def steps(self) -> Iterator[BenchStep]:
         """Yield the steps to run, in order."""
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
 
 
-def turned(items: Sequence[_T], count: int) -> list[_T]:
+def rotate(items: Sequence[_T], count: int) -> list[_T]:
     """Rotate `items` left by `count`, so that the effects of ordering fall evenly on all cases."""
     offset = count % len(items) if items else 0
     return [*items[offset:], *items[:offset]]

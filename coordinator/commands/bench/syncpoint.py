@@ -10,14 +10,14 @@ from contextlib import ExitStack
 from msgspec.structs import replace
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.commands.bench.counting import LogUse, LogWatch
-from syncpoint.coordinator.commands.bench.workload import MOVE, Case
+from syncpoint.coordinator.commands.bench.counting import LogUsage, LogUsageCounter
+from syncpoint.coordinator.commands.bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL
 
 
-class Syncpoint(Case):
+class SyncpointCase(BenchCase):
     """Transfers with Syncpoint. Log usage is counted only for a SQLite log.
 
     Args:
@@ -34,7 +34,7 @@ class Syncpoint(Case):
         log: str | None = None,
         retention: float | None = None,
     ) -> None:
-        self._at_once = max_concurrency
+        self._max_concurrency = max_concurrency
         self._log = log
         self._retention = retention
 
@@ -45,14 +45,14 @@ class Syncpoint(Case):
             directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
             log = f"sqlite:///{self._stack.enter_context(directory)}/syncpoint.db"
         settings = Settings()
-        if self._at_once is not None:
-            settings = replace(settings, active_most=self._at_once)
+        if self._max_concurrency is not None:
+            settings = replace(settings, active_most=self._max_concurrency)
         if self._retention is not None:
             settings = replace(settings, retention=self._retention)
         first, second = [
             PostgreSQL(name, url)
-            if self._at_once is None
-            else PostgreSQL(name, url, pool_size=self._at_once)
+            if self._max_concurrency is None
+            else PostgreSQL(name, url, pool_size=self._max_concurrency)
             for name, url in zip(("accounts", "ledger"), urls, strict=True)
         ]
         self._coordinator = coordinator = Coordinator(
@@ -61,24 +61,26 @@ class Syncpoint(Case):
 
         @coordinator.transactional
         async def transfer(source: int, target: int) -> None:
-            await asyncio.gather(_move(first, -1, source), _move(second, 1, target))
+            await asyncio.gather(
+                _update_balance(first, -1, source), _update_balance(second, 1, target)
+            )
 
         self._transfer = transfer
         await coordinator.open()
         opened_log = coordinator.engine().log
-        self._watch = LogWatch(opened_log) if isinstance(opened_log, SQLiteLog) else None
+        self._counter = LogUsageCounter(opened_log) if isinstance(opened_log, SQLiteLog) else None
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source, target)
 
-    def log_use(self) -> LogUse | None:
-        return None if self._watch is None else self._watch.use()
+    def log_usage(self) -> LogUsage | None:
+        return None if self._counter is None else self._counter.usage()
 
     async def close(self) -> None:
         await self._coordinator.close()
         self._stack.close()
 
 
-async def _move(database: PostgreSQL, amount: int, account: int) -> None:
+async def _update_balance(database: PostgreSQL, amount: int, account: int) -> None:
     connection = await database.connection()
-    await connection.execute(MOVE, (amount, account))
+    await connection.execute(UPDATE_BALANCE, (amount, account))

@@ -12,17 +12,17 @@ from rich.table import Table
 from rich.text import Text
 
 from syncpoint.coordinator.commands.bench import growth
-from syncpoint.coordinator.commands.bench.bars import Bar, bars
+from syncpoint.coordinator.commands.bench.bars import PerformanceTarget, evaluate_targets
 from syncpoint.coordinator.commands.bench.cases import ETCD_NODES, LOG, POSTGRESQL
 from syncpoint.coordinator.commands.bench.kafka_cases import KAFKA_CASES
-from syncpoint.coordinator.commands.bench.results import Result
+from syncpoint.coordinator.commands.bench.results import BenchResult
 from syncpoint.coordinator.commands.bench.saga_part import SAGA_CASES
 from syncpoint.coordinator.commands.bench.side_by_side import PROCESSES
-from syncpoint.coordinator.commands.output import WIDTH_MAX, print_json, results
+from syncpoint.coordinator.commands.output import MAX_WIDTH, print_json, stdout_console
 
-_BARS = "bars"
+_TARGETS_CASE = "bars"
 
-_NOTE = """\
+_NOTE_ON_TRANSFERS = """\
 Throughput (per second), p50 and p99: medians of the rounds; spread: lowest and highest round
 CPU ms: CPU time per transaction, of this process / of both servers
 log writes: writes that a transaction waits for + batched background writes
@@ -43,32 +43,35 @@ records: total of all rounds and warm-ups, each read once; late: records that ar
 last transfer of their round had finished"""
 
 
-def print_results(all_results: Sequence[Result], machine: str, *, as_json: bool) -> None:
+def print_results(all_results: Sequence[BenchResult], machine: str, *, as_json: bool) -> None:
     """Print all results, and the performance targets that they meet or miss."""
-    targets = bars(all_results)
+    targets = evaluate_targets(all_results)
     if as_json:
         for result in all_results:
             print_json({**msgspec.to_builtins(result), "machine": machine})
         if targets:
-            print_json(_bars_row(targets, machine))
+            print_json(_targets_to_json(targets, machine))
         return
-    console = results()
+    console = stdout_console()
     if console.is_terminal:
         _print_tables(console, all_results, targets, machine)
         return
     # Output to a file is meant for pasting: use a fixed width and strip trailing spaces.
-    console.width = WIDTH_MAX
+    console.width = MAX_WIDTH
     with console.capture() as captured:
         _print_tables(console, all_results, targets, machine)
     sys.stdout.writelines(f"{line.rstrip()}\n" for line in captured.get().splitlines())
 
 
 def _print_tables(
-    console: Console, all_results: Sequence[Result], targets: Sequence[Bar], machine: str
+    console: Console,
+    all_results: Sequence[BenchResult],
+    targets: Sequence[PerformanceTarget],
+    machine: str,
 ) -> None:
     console.print(machine, soft_wrap=True)
     logs = {LOG: "in a file"}
-    logs |= {f"{LOG}-{name}": f"in etcd, {_count(n, 'node')}" for name, n in ETCD_NODES.items()}
+    logs |= {f"{LOG}-{name}": f"in etcd, {_pluralize(n, 'node')}" for name, n in ETCD_NODES.items()}
     logs[f"{LOG}-{POSTGRESQL}"] = "in PostgreSQL"
     for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
@@ -78,41 +81,45 @@ def _print_tables(
     transfers = [result for result in all_results if result.case not in others]
     for clients in dict.fromkeys(result.clients for result in transfers):
         rows = [result for result in transfers if result.clients == clients]
-        console.print(_transfers(clients, rows))
+        console.print(_transfers_table(clients, rows))
     if transfers:
-        console.print(Text(_NOTE, "dim"))
+        console.print(Text(_NOTE_ON_TRANSFERS, "dim"))
     for name, location in logs.items():
         if log := [result for result in all_results if result.case == name]:
-            console.print(_log(location, log))
+            console.print(_log_table(location, log))
     if multiprocess:
-        console.print(_side_by_side(multiprocess))
+        console.print(_processes_table(multiprocess))
     grown = [result for result in all_results if result.case in growth.CASES]
     if grown:
-        console.print(_growth(grown))
+        console.print(_growth_table(grown))
     sagas = [result for result in all_results if result.case in SAGA_CASES]
     for clients in dict.fromkeys(result.clients for result in sagas):
-        console.print(_sagas(clients, [result for result in sagas if result.clients == clients]))
+        console.print(
+            _sagas_table(clients, [result for result in sagas if result.clients == clients])
+        )
     if sagas:
         console.print(Text(_NOTE_ON_SAGAS, "dim"))
     kafka = [result for result in all_results if result.case in KAFKA_CASES]
     for clients in dict.fromkeys(result.clients for result in kafka):
-        console.print(_kafka(clients, [result for result in kafka if result.clients == clients]))
+        console.print(
+            _kafka_table(clients, [result for result in kafka if result.clients == clients])
+        )
     if kafka:
         console.print(Text(_NOTE_ON_KAFKA, "dim"))
     if targets:
-        console.print(_bars(targets))
+        console.print(_targets_table(targets))
 
 
-def _bars_row(targets: Sequence[Bar], machine: str) -> dict[str, object]:
+def _targets_to_json(targets: Sequence[PerformanceTarget], machine: str) -> dict[str, object]:
     """Return the targets as a JSON line, with the result keys too so that parsers need no special
     case.
     """
     keys = ("clients", "per_second", "p50_ms", "p99_ms")
-    row: dict[str, object] = {"case": _BARS, **dict.fromkeys(keys)}
+    row: dict[str, object] = {"case": _TARGETS_CASE, **dict.fromkeys(keys)}
     return {**row, "bars": msgspec.to_builtins(targets), "machine": machine}
 
 
-def _table(title: str, *headings: str) -> Table:
+def _create_table(title: str, *headings: str) -> Table:
     table = Table(
         title=title, title_justify="left", box=box.SIMPLE, padding=0, collapse_padding=True
     )
@@ -122,29 +129,29 @@ def _table(title: str, *headings: str) -> Table:
     return table
 
 
-def _transfers(clients: int, rows: Sequence[Result]) -> Table:
+def _transfers_table(clients: int, rows: Sequence[BenchResult]) -> Table:
     peer = ["to\npeer"] if any(row.ratio_to_narayana for row in rows) else []
-    table = _table(
-        f"Transfers over two databases, {_count(clients, 'client')}",
+    table = _create_table(
+        f"Transfers over two databases, {_pluralize(clients, 'client')}",
         "case", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU ms\nours/theirs", "log\nwrites",
         "fsyncs", "to\nbest", "to un-\nbounded", *peer,
     )  # fmt: skip
     for row in rows:
         table.add_row(
             row.case,
-            *_rates(row),
-            f"{row.cpu_ms:.2f} / {_shown(row.servers_cpu_ms)}",
-            _writes(row),
-            _shown(row.fsyncs),
-            _shown(row.ratio_to_baseline),
-            _shown(row.ratio_to_unbounded),
-            *(_shown(row.ratio_to_narayana) for _ in peer),
+            *_format_timings(row),
+            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_writes(row),
+            _format_float(row.fsyncs),
+            _format_float(row.ratio_to_baseline),
+            _format_float(row.ratio_to_unbounded),
+            *(_format_float(row.ratio_to_narayana) for _ in peer),
         )
     return table
 
 
-def _log(location: str, rows: Sequence[Result]) -> Table:
-    table = _table(
+def _log_table(location: str, rows: Sequence[BenchResult]) -> Table:
+    table = _create_table(
         f"The decision log alone, {location}",
         "proposers", "Throughput\n(decisions/s)", "spread", "p50\nms", "p99\nms", "CPU µs",
         "writes per\ndecision", "fsyncs per\ndecision",
@@ -152,45 +159,50 @@ def _log(location: str, rows: Sequence[Result]) -> Table:
     for row in rows:
         table.add_row(
             str(row.clients),
-            *_rates(row),
+            *_format_timings(row),
             f"{row.cpu_ms * 1000:.0f}",
-            _shown(row.log_writes, 3),
-            _shown(row.fsyncs, 3),
+            _format_float(row.log_writes, 3),
+            _format_float(row.fsyncs, 3),
         )
     return table
 
 
-def _side_by_side(rows: Sequence[Result]) -> Table:
-    table = _table(
-        f"Several coordinators on one log, {_count(rows[0].clients, 'client')} in all",
+def _processes_table(rows: Sequence[BenchResult]) -> Table:
+    table = _create_table(
+        f"Several coordinators on one log, {_pluralize(rows[0].clients, 'client')} in all",
         "processes", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "to\none",
     )  # fmt: skip
     for row in rows:
-        table.add_row(row.case, *_rates(row), f"{row.cpu_ms:.2f}", _shown(row.ratio_to_baseline))
+        table.add_row(
+            row.case,
+            *_format_timings(row),
+            f"{row.cpu_ms:.2f}",
+            _format_float(row.ratio_to_baseline),
+        )
     return table
 
 
-def _growth(rows: Sequence[Result]) -> Table:
-    table = _table(
-        f"A log that has long been in use, {_count(rows[0].clients, 'client')}",
+def _growth_table(rows: Sequence[BenchResult]) -> Table:
+    table = _create_table(
+        f"A log that has long been in use, {_pluralize(rows[0].clients, 'client')}",
         "log", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "to a\nnew one",
         "peak memory\nMB", "more\nMB",
     )  # fmt: skip
     for row in rows:
         table.add_row(
             row.case,
-            *_rates(row),
+            *_format_timings(row),
             f"{row.cpu_ms:.2f}",
-            _shown(row.ratio_to_baseline),
-            _shown(row.memory_mb, 1),
-            _shown(row.memory_more_mb, 1),
+            _format_float(row.ratio_to_baseline),
+            _format_float(row.memory_mb, 1),
+            _format_float(row.memory_more_mb, 1),
         )
     return table
 
 
-def _sagas(clients: int, rows: Sequence[Result]) -> Table:
-    table = _table(
-        f"Sagas of three steps in three databases, {_count(clients, 'client')}",
+def _sagas_table(clients: int, rows: Sequence[BenchResult]) -> Table:
+    table = _create_table(
+        f"Sagas of three steps in three databases, {_pluralize(clients, 'client')}",
         "case", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU ms\nours/theirs", "log\nwrites",
         "to\njournal", "to\npeer",
     )  # fmt: skip
@@ -198,43 +210,43 @@ def _sagas(clients: int, rows: Sequence[Result]) -> Table:
         writes = None if row.log_writes is None else row.log_writes + (row.lazy_writes or 0)
         table.add_row(
             row.case,
-            *_rates(row),
-            f"{row.cpu_ms:.2f} / {_shown(row.servers_cpu_ms)}",
-            _shown(writes),
-            _shown(row.ratio_to_journal),
-            _shown(row.ratio_to_baseline, 1),
+            *_format_timings(row),
+            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_float(writes),
+            _format_float(row.ratio_to_journal),
+            _format_float(row.ratio_to_baseline, 1),
         )
     return table
 
 
-def _kafka(clients: int, rows: Sequence[Result]) -> Table:
-    table = _table(
-        f"Transfers from a database into a topic, {_count(clients, 'client')}",
+def _kafka_table(clients: int, rows: Sequence[BenchResult]) -> Table:
+    table = _create_table(
+        f"Transfers from a database into a topic, {_pluralize(clients, 'client')}",
         "case", "per\nsecond", "spread", "p50\nms", "p99\nms", "CPU ms\nours/theirs", "log\nwrites",
         "to\nbase", "records", "late",
     )  # fmt: skip
     for row in rows:
         table.add_row(
             row.case,
-            *_rates(row),
-            f"{row.cpu_ms:.2f} / {_shown(row.servers_cpu_ms)}",
-            _writes(row),
-            _shown(row.ratio_to_baseline),
-            _number(row.records),
-            _number(row.late_records),
+            *_format_timings(row),
+            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_writes(row),
+            _format_float(row.ratio_to_baseline),
+            _format_int(row.records),
+            _format_int(row.late_records),
         )
     return table
 
 
-def _bars(targets: Sequence[Bar]) -> Table:
-    table = _table("Targets", "target", "required", "measured", "")
+def _targets_table(targets: Sequence[PerformanceTarget]) -> Table:
+    table = _create_table("Targets", "target", "required", "measured", "")
     for target in targets:
         measured = f"{target.measured:.3f}".rstrip("0").rstrip(".")
         table.add_row(target.name, target.wanted, measured, "met" if target.met else "not met")
     return table
 
 
-def _rates(row: Result) -> tuple[str, str, str, str]:
+def _format_timings(row: BenchResult) -> tuple[str, str, str, str]:
     return (
         f"{row.per_second:,.0f}",
         f"{row.per_second_lowest:,.0f}-{row.per_second_highest:,.0f}",
@@ -243,19 +255,19 @@ def _rates(row: Result) -> tuple[str, str, str, str]:
     )
 
 
-def _writes(row: Result) -> str:
+def _format_writes(row: BenchResult) -> str:
     if row.log_writes is None or row.lazy_writes is None:
         return ""
     return f"{row.log_writes:.2f}+{row.lazy_writes:.2f}"
 
 
-def _shown(value: float | None, digits: int = 2) -> str:
+def _format_float(value: float | None, digits: int = 2) -> str:
     return "" if value is None else f"{value:.{digits}f}"
 
 
-def _number(value: int | None) -> str:
+def _format_int(value: int | None) -> str:
     return "" if value is None else f"{value:,}"
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -11,12 +11,12 @@ from aiokafka import AIOKafkaConsumer  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.errors import TransactionError
 
-READING_SECONDS_MAX = 60.0
+READ_TIMEOUT = 60.0
 
 
 def check_records(servers: str, topic: str, sent: int) -> None:
     """Raise `TransactionError` unless the committed values are exactly `range(sent)`."""
-    values = asyncio.run(_read(servers, topic))
+    values = asyncio.run(_read_committed(servers, topic))
     missing = sent - len(set(values) & {b"%d" % number for number in range(sent)})
     if missing or len(values) != sent:
         raise TransactionError(
@@ -26,15 +26,15 @@ def check_records(servers: str, topic: str, sent: int) -> None:
         )
 
 
-async def _read(servers: str, topic: str) -> list[bytes]:
+async def _read_committed(servers: str, topic: str) -> list[bytes]:
     """Return all committed values. Raise `TransactionError` if an open transaction blocks them."""
     values: list[bytes] = []
-    async with _reader(servers, topic, "read_uncommitted") as consumer:
+    async with _open_consumer(servers, topic, "read_uncommitted") as consumer:
         ends = await consumer.end_offsets(list(consumer.assignment()))
     try:
         async with (
-            asyncio.timeout(READING_SECONDS_MAX),
-            _reader(servers, topic, "read_committed") as consumer,
+            asyncio.timeout(READ_TIMEOUT),
+            _open_consumer(servers, topic, "read_committed") as consumer,
         ):
             for partition, end in ends.items():
                 while await consumer.position(partition) < end:
@@ -49,7 +49,7 @@ async def _read(servers: str, topic: str) -> list[bytes]:
 
 
 @asynccontextmanager
-async def _reader(servers: str, topic: str, isolation_level: str) -> AsyncIterator[Any]:
+async def _open_consumer(servers: str, topic: str, isolation_level: str) -> AsyncIterator[Any]:
     consumer = AIOKafkaConsumer(
         topic,
         bootstrap_servers=servers,

@@ -11,40 +11,52 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from syncpoint.coordinator.commands.bench.cases import CASES, UNBOUNDED, baselines, cases_for
-from syncpoint.coordinator.commands.bench.narayana import NARAYANA, Narayana
-from syncpoint.coordinator.commands.bench.results import (
-    Result,
-    best,
-    ratio,
-    ratio_of_p50,
-    summarise,
+from syncpoint.coordinator.commands.bench.cases import (
+    CASES,
+    UNBOUNDED,
+    baseline_candidates,
+    select_transfer_cases,
 )
-from syncpoint.coordinator.commands.bench.steps import BenchStep, NewLog, turned
-from syncpoint.coordinator.commands.bench.syncpoint import Syncpoint
-from syncpoint.coordinator.commands.bench.workload import Case, Databases, Measurement, measure
-from syncpoint.coordinator.commands.telling import tell
+from syncpoint.coordinator.commands.bench.narayana import NARAYANA, NarayanaBaseline
+from syncpoint.coordinator.commands.bench.results import (
+    BenchResult,
+    find_fastest,
+    p50_ratio,
+    summarise,
+    throughput_ratio,
+)
+from syncpoint.coordinator.commands.bench.steps import BenchStep, LogFactory, rotate
+from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
+from syncpoint.coordinator.commands.bench.workload import (
+    BenchCase,
+    BenchDatabases,
+    Measurement,
+    measure,
+)
+from syncpoint.coordinator.commands.telling import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 
-class Transfers:
+class TransferBenchmark:
     """Measures the cases that `only` selects, plus `syncpoint-NAME` for each of `logs`."""
 
     def __init__(
         self,
-        databases: Databases,
+        databases: BenchDatabases,
         clients: Sequence[int],
         rounds: int,
         seconds: float,
         only: Collection[str],
-        logs: Mapping[str, NewLog],
+        logs: Mapping[str, LogFactory],
     ) -> None:
         self._databases = databases
         self._rounds = rounds
         self._seconds = seconds
         self._logs = {f"syncpoint-{name}": new_log for name, new_log in logs.items()}
-        self._cases = {number: [*cases_for(number, only), *self._logs] for number in clients}
-        self._narayana = self._find_narayana(is_alone=set(only) == {NARAYANA})
+        self._cases = {
+            number: [*select_transfer_cases(number, only), *self._logs] for number in clients
+        }
+        self._narayana = self._find_narayana(is_only_case=set(only) == {NARAYANA})
         self._measured: dict[int, dict[str, list[Measurement]]] = {
             number: {name: [] for name in names} for number, names in self._cases.items()
         }
@@ -53,16 +65,18 @@ class Transfers:
         """Yield one step per measurement."""
         for round_number in range(self._rounds):
             for number, names in self._cases.items():
-                for name in turned(names, round_number):
-                    yield BenchStep(f"{name}, {number} clients", partial(self._do, number, name))
+                for name in rotate(names, round_number):
+                    yield BenchStep(
+                        f"{name}, {number} clients", partial(self._measure, number, name)
+                    )
 
-    def results(self) -> list[Result]:
+    def results(self) -> list[BenchResult]:
         """Return the results so far."""
         return [
             result for number in self._cases for result in _compare(number, self._measured[number])
         ]
 
-    def _find_narayana(self, *, is_alone: bool) -> Narayana | None:
+    def _find_narayana(self, *, is_only_case: bool) -> NarayanaBaseline | None:
         """Return the Narayana baseline, or None if it is not selected.
 
         If it is unavailable, print the fix and drop the case, or raise if `is_only_case`.
@@ -70,31 +84,31 @@ class Transfers:
         if not any(NARAYANA in names for names in self._cases.values()):
             return None
         try:
-            return Narayana()
+            return NarayanaBaseline()
         except ConfigurationError as error:
-            if is_alone:
+            if is_only_case:
                 raise
-            tell(f"Narayana is not measured: {one_line(error)}")
+            notify(f"Narayana is not measured: {one_line(error)}")
             for names in self._cases.values():
                 names.remove(NARAYANA)
             return None
 
-    def _do(self, clients: int, name: str) -> None:
+    def _measure(self, clients: int, name: str) -> None:
         if name == NARAYANA:
             assert self._narayana is not None
             measurement = self._narayana.measure(self._databases, clients, self._seconds)
         else:
-            measurement = measure(self._new(name), self._databases, clients, self._seconds)
+            measurement = measure(self._create_case(name), self._databases, clients, self._seconds)
         self._measured[clients][name].append(measurement)
 
-    def _new(self, name: str) -> Case:
+    def _create_case(self, name: str) -> BenchCase:
         if name not in self._logs:
             return CASES[name]()
-        return Syncpoint(log=self._logs[name]())
+        return SyncpointCase(log=self._logs[name]())
 
 
-def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[Result]:
-    baseline = best(baselines(clients), measured)
+def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[BenchResult]:
+    baseline = find_fastest(baseline_candidates(clients), measured)
     unbounded, peer = measured.get(UNBOUNDED), measured.get(NARAYANA)
     for name, rounds in measured.items():
         if not rounds:
@@ -104,11 +118,11 @@ def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[R
             result = replace(
                 result,
                 baseline=baseline,
-                ratio_to_baseline=ratio(rounds, measured[baseline]),
-                p50_to_baseline=ratio_of_p50(rounds, measured[baseline]),
+                ratio_to_baseline=throughput_ratio(rounds, measured[baseline]),
+                p50_to_baseline=p50_ratio(rounds, measured[baseline]),
             )
         if unbounded:
-            result = replace(result, ratio_to_unbounded=ratio(rounds, unbounded))
+            result = replace(result, ratio_to_unbounded=throughput_ratio(rounds, unbounded))
         if peer:
-            result = replace(result, ratio_to_narayana=ratio(rounds, peer))
+            result = replace(result, ratio_to_narayana=throughput_ratio(rounds, peer))
         yield result

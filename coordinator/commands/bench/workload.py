@@ -19,7 +19,7 @@ import psycopg
 from msgspec.structs import replace
 
 from syncpoint.coordinator.commands.bench.counting import (
-    LogUse,
+    LogUsage,
     resident_peak_mb,
     servers_cpu_seconds,
 )
@@ -27,25 +27,25 @@ from syncpoint.coordinator.errors import TransactionError
 
 ACCOUNTS = 4096
 BALANCE = 1000
-WARM_UP_SECONDS_MOST = 2.0
+MAX_WARM_UP_SECONDS = 2.0
 """Limit of the warm-up, which otherwise lasts as long as the measurement.
 
 Throughput rises for about this long, because the server starts a process for each new connection.
 """
 
-MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
+UPDATE_BALANCE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
 Call = Callable[[], Awaitable[object]]
 
 
-class Databases(msgspec.Struct, frozen=True):
+class BenchDatabases(msgspec.Struct, frozen=True):
     """The URL of each benchmark database, and the main process id of each server."""
 
     urls: tuple[str, ...]
     processes: tuple[int, ...] = ()
 
 
-class Case(Protocol):
+class BenchCase(Protocol):
     """One implementation of the transfer. It is opened and closed on one event loop."""
 
     changes: tuple[int, ...] = (-1, 1)
@@ -61,7 +61,7 @@ class Case(Protocol):
         """Wait for deferred work after the last transfer."""
         return
 
-    def log_use(self) -> LogUse | None:
+    def log_usage(self) -> LogUsage | None:
         """Return the usage of the decision log so far, or None if it is not counted."""
         return None
 
@@ -88,21 +88,23 @@ class Measurement(msgspec.Struct, frozen=True):
     """Peak resident memory of the process."""
 
 
-def measure(case: Case, databases: Databases, clients: int, seconds: float) -> Measurement:
+def measure(
+    case: BenchCase, databases: BenchDatabases, clients: int, seconds: float
+) -> Measurement:
     """Reset the tables, warm up, and measure transfers for `seconds`.
 
     Raises:
         TransactionError: A transfer failed, money was lost, or a branch was left in doubt.
     """
-    clean(databases)
+    reset_databases(databases)
     measurement, transfers = asyncio.run(measure_share(case, databases, clients, seconds))
-    check(databases, transfers, case.changes)
+    verify_balances(databases, transfers, case.changes)
     return measurement
 
 
 async def measure_share(
-    case: Case,
-    databases: Databases,
+    case: BenchCase,
+    databases: BenchDatabases,
     clients: int,
     seconds: float,
     *,
@@ -116,7 +118,7 @@ async def measure_share(
     transfers = 0
 
     def create_call(number: int) -> Call:
-        accounts = _accounts(process * clients + number, processes * clients)
+        accounts = _generate_accounts(process * clients + number, processes * clients)
 
         async def call() -> None:
             nonlocal transfers
@@ -128,7 +130,7 @@ async def measure_share(
     await case.open(databases.urls, clients)
     try:
         measurement = await warm_and_measure(
-            create_call, clients, seconds, case.log_use, databases.processes
+            create_call, clients, seconds, case.log_usage, databases.processes
         )
         await case.settle()
     finally:
@@ -140,16 +142,16 @@ async def warm_and_measure(
     create_call: Callable[[int], Call],
     clients: int,
     seconds: float,
-    log_usage: Callable[[], LogUse | None],
+    log_usage: Callable[[], LogUsage | None],
     processes: Sequence[int] = (),
 ) -> Measurement:
     """Warm up, then measure for `seconds` while each client makes calls back to back."""
-    await _load(create_call, clients, min(seconds, WARM_UP_SECONDS_MOST))
+    await _run_load(create_call, clients, min(seconds, MAX_WARM_UP_SECONDS))
     gc.collect()
     gc.freeze()  # objects imported for other cases must not slow down this one
     usage_before, servers, cpu = log_usage(), servers_cpu_seconds(processes), time.process_time()
     try:
-        elapsed, latencies = await _load(create_call, clients, seconds)
+        elapsed, latencies = await _run_load(create_call, clients, seconds)
     finally:
         gc.unfreeze()
     cpu = time.process_time() - cpu
@@ -157,7 +159,7 @@ async def warm_and_measure(
     count = len(latencies)
     used = None if usage_before is None or usage_after is None else usage_after.since(usage_before)
     return replace(
-        sum_up(latencies, elapsed, cpu, (servers, servers_after)),
+        build_measurement(latencies, elapsed, cpu, (servers, servers_after)),
         log_writes=None if used is None else used.decision_writes / count,
         lazy_writes=None if used is None else (used.writes - used.decision_writes) / count,
         fsyncs=None if used is None else used.fsyncs / count,
@@ -165,7 +167,7 @@ async def warm_and_measure(
     )
 
 
-def sum_up(
+def build_measurement(
     latencies: Sequence[float],
     elapsed: float,
     cpu: float,
@@ -183,7 +185,7 @@ def sum_up(
     )
 
 
-async def _load(
+async def _run_load(
     create_call: Callable[[int], Call], clients: int, seconds: float
 ) -> tuple[float, list[float]]:
     """Run the clients; return the elapsed time and every call's latency, in seconds."""
@@ -219,7 +221,7 @@ async def _load(
     return elapsed, latencies
 
 
-def _accounts(client: int, clients: int) -> Iterator[int]:
+def _generate_accounts(client: int, clients: int) -> Iterator[int]:
     """Yield random accounts from those reserved for this client."""
     rng = random.Random(client)
     own = range(1 + client, ACCOUNTS + 1, clients)
@@ -227,13 +229,13 @@ def _accounts(client: int, clients: int) -> Iterator[int]:
         yield rng.choice(own)
 
 
-def clean(databases: Databases) -> None:
+def reset_databases(databases: BenchDatabases) -> None:
     """Recreate the tables, then vacuum and checkpoint so that the servers are idle."""
     for url in databases.urls:
-        _clean(url)
+        _reset_database(url)
 
 
-def _clean(url: str) -> None:
+def _reset_database(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute("DROP TABLE IF EXISTS account")
         connection.execute("CREATE TABLE account (id integer PRIMARY KEY, balance bigint NOT NULL)")
@@ -245,7 +247,7 @@ def _clean(url: str) -> None:
         connection.execute("CHECKPOINT")
 
 
-def check(databases: Databases, transfers: int, changes: Sequence[int]) -> None:
+def verify_balances(databases: BenchDatabases, transfers: int, changes: Sequence[int]) -> None:
     """Raise `TransactionError` if the totals do not match `transfers`, or a branch is in doubt."""
     urls = databases.urls
     totals: list[int] = []

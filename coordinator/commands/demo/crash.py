@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 REACHED = "reached"
-REACH_SECONDS_MAX = 30.0
+REACH_TIMEOUT = 30.0
 
 
-class CrashMissed(Exception):
+class CrashPointMissed(Exception):
     """The child exited or timed out before reaching its crash point."""
 
 
@@ -31,7 +31,7 @@ def kill_at(module: str, *arguments: str) -> int:
     with stopped_at(module, *arguments) as process:
         process.send_signal(signal.SIGKILL)
         if process.wait() != -signal.SIGKILL:
-            raise CrashMissed(f"it exited with {process.returncode} before it could be killed")
+            raise CrashPointMissed(f"it exited with {process.returncode} before it could be killed")
         return process.pid
 
 
@@ -57,12 +57,12 @@ def _wait_until_reached(process: subprocess.Popen[str]) -> None:
     assert process.stdout is not None and process.stderr is not None
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)
-        in_time = bool(selector.select(REACH_SECONDS_MAX))
+        in_time = bool(selector.select(REACH_TIMEOUT))
     line = process.stdout.readline().strip() if in_time else ""
     if line != REACHED:
         process.kill()
         errors = process.stderr.read().strip().splitlines()
-        raise CrashMissed(errors[-1] if errors else f"the program printed {line!r}")
+        raise CrashPointMissed(errors[-1] if errors else f"the program printed {line!r}")
 
 
 def wait_to_be_killed() -> None:

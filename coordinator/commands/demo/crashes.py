@@ -13,48 +13,48 @@ import msgspec
 from rich.console import Console
 
 from syncpoint.coordinator.commands.demo.crash import kill_at
-from syncpoint.coordinator.commands.demo.narrator import Narrator, count_of
-from syncpoint.coordinator.commands.demo.stage import Scene, Stage
+from syncpoint.coordinator.commands.demo.narrator import DemoReporter, pluralize
+from syncpoint.coordinator.commands.demo.stage import DemoEnvironment, DemoSnapshot
 from syncpoint.coordinator.commands.demo.traffic import transfer_once
 from syncpoint.coordinator.commands.demo.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint.coordinator.model import Xid
 
 ACCOUNT = 7
 AMOUNT = 100
-NEXT_TRANSFER_SECONDS_MAX = 2.0
+MAX_NEXT_TRANSFER_SECONDS = 2.0
 
 
-class Crash(msgspec.Struct):
+class CrashResult(msgspec.Struct):
     """State of the servers before a crash, right after it, and after the attempt to recover.
 
     `expects_record` is true if money has moved, so that consumers must get the transfer's record.
     """
 
-    who: str
-    before: Scene
-    after: Scene
+    label: str
+    before: DemoSnapshot
+    after: DemoSnapshot
     blocked: str
-    is_owed: bool
-    then: Scene
-    locks_left: int = 0
+    expects_record: bool
+    final: DemoSnapshot
+    orphaned_locks: int = 0
     recovery_seconds: float | None = None
     next_transfer: str = ""
 
     @property
-    def records_owed(self) -> int:
-        return self.before.records + self.is_owed
+    def expected_records(self) -> int:
+        return self.before.records + self.expects_record
 
 
-def crash_by_hand(reporter: Narrator, env: Stage) -> Crash:
+def crash_handwritten(reporter: DemoReporter, env: DemoEnvironment) -> CrashResult:
     """Kill the hand-written transfer: it leaves a partial commit, a lock and blocked consumers."""
     commit_last = "; the record waits in a Kafka transaction of its own" if env.topic else ""
-    reporter.say(
+    reporter.paragraph(
         "Databases offer two-phase commit for this. Each is asked to PREPARE, a promise that it "
         "can commit whatever happens; when both have promised, each is told to "
         f"COMMIT{commit_last}. One transfer of {AMOUNT} from account {ACCOUNT} in accounts to "
         f"account {ACCOUNT} in ledger, as typical code does it:"
     )
-    before = env.look()
+    before = env.snapshot()
     process = kill_at(
         "syncpoint.coordinator.commands.demo.handwritten",
         env.accounts.url, env.ledger.url, str(ACCOUNT), str(AMOUNT),
@@ -71,61 +71,65 @@ def crash_by_hand(reporter: Narrator, env: Stage) -> Crash:
         lines.insert(0, "events    begin_transaction(); send(...)")
         lines.append("events    commit_transaction()    never sent")
     reporter.code("\n".join(lines))
-    crash = _look(reporter, env, "hand-written", before, is_owed=True)
-    _expect_half(reporter, env, crash)
+    crash = _inspect_crash(reporter, env, "hand-written", before, expects_record=True)
+    _expect_partial_commit(reporter, env, crash)
     (orphan,) = crash.after.in_doubt["ledger"]
-    reporter.bad(f"Left behind in ledger: {orphan}")
-    reporter.say(
+    reporter.failure(f"Left behind in ledger: {orphan}")
+    reporter.paragraph(
         "Nothing shows which transfer that name belongs to, whether its other half was committed "
         "or rolled back, or how to proceed. The program is gone, and it logged nothing."
     )
-    _restart_by_hand(reporter, env, crash)
-    _guess(reporter, env, crash, orphan)
+    _restart_after_crash(reporter, env, crash)
+    _resolve_by_guessing(reporter, env, crash, orphan)
     return crash
 
 
-def _restart_by_hand(reporter: Narrator, env: Stage, crash: Crash) -> None:
+def _restart_after_crash(reporter: DemoReporter, env: DemoEnvironment, crash: CrashResult) -> None:
     """Show that restarting the server and the program does not help."""
     env.ledger.restart()
     if env.topic:
-        env.topic.start_again_by_hand()
-    crash.then, crash.locks_left = env.settle(), env.orphaned_locks()
-    still_blocked, _ = env.ledger.try_to_move(ACCOUNT)
+        env.topic.restart_handwritten_producer()
+    crash.final, crash.orphaned_locks = env.settle(), env.orphaned_locks()
+    still_blocked, _ = env.ledger.try_update(ACCOUNT)
     reporter.expect(
-        len(crash.then.branches) == 1 and bool(still_blocked),
-        f"in doubt after the restart: {crash.then.in_doubt}",
+        len(crash.final.branches) == 1 and bool(still_blocked),
+        f"in doubt after the restart: {crash.final.in_doubt}",
     )
-    reporter.bad("The server was restarted: the branch and its lock are still there.")
-    if crash.then.seen:
+    reporter.failure("The server was restarted: the branch and its lock are still there.")
+    if crash.final.topic:
         reporter.expect(
-            crash.then.records == crash.before.records and not crash.then.seen.waiting,
-            f"after the restart of the program consumers see {crash.then.seen}",
+            crash.final.records == crash.before.records and not crash.final.topic.blocked_offsets,
+            f"after the restart of the program consumers see {crash.final.topic}",
         )
-        reporter.bad(
+        reporter.failure(
             "The program was restarted: its new producer aborted the transaction that the old "
             "one had left open. Consumers resume, and the record of the transfer is lost."
         )
 
 
-def _guess(reporter: Narrator, env: Stage, crash: Crash, orphan: str) -> None:
-    reporter.say(
+def _resolve_by_guessing(
+    reporter: DemoReporter, env: DemoEnvironment, crash: CrashResult, orphan: str
+) -> None:
+    reporter.paragraph(
         "The branch stays in doubt until an operator notices and guesses. We guess commit:"
     )
     reporter.code(f"ledger    COMMIT PREPARED '{orphan}'")
     env.ledger.commit_prepared(orphan)
-    guessed, crash.next_transfer = env.look(), crash.blocked
+    guessed, crash.next_transfer = env.snapshot(), crash.blocked
     reporter.expect(guessed.money == crash.before.money, "the guess did not bring the money back")
-    record = " And nothing brings the record back." if crash.then.seen else ""
+    record = " And nothing brings the record back." if crash.final.topic else ""
     reporter.expect(guessed.records == crash.before.records, "the guess brought the record back")
-    reporter.say(
+    reporter.paragraph(
         f"Total balance: {guessed.money:,} again. But that was a guess: after a rollback it would "
         f"have stayed at {crash.after.money:,}.{record}"
     )
 
 
-def crash_between_commits(reporter: Narrator, env: Stage, config: Path) -> Crash:
+def crash_between_commits(
+    reporter: DemoReporter, env: DemoEnvironment, config: Path
+) -> CrashResult:
     """Kill a Syncpoint transfer between its commits: recovery completes it."""
-    reporter.say("The same transfer on the same servers. This is all of its code:")
+    reporter.paragraph("The same transfer on the same servers. This is all of its code:")
     record = '\n    await events.send("transfers", record)' if env.topic else ""
     reporter.code(
         "@coordinator.transactional(timeout=30)\n"
@@ -135,43 +139,54 @@ def crash_between_commits(reporter: Narrator, env: Stage, config: Path) -> Crash
         "    connection = await ledger.connection()\n"
         f"    await connection.execute(MOVE, (amount, target)){record}"
     )
-    before = env.look()
+    before = env.snapshot()
     process = _kill_service(config, BETWEEN_COMMITS)
-    reporter.say(f"Killed with kill -9 (process {process}) at the same point: between the COMMITs.")
-    crash = _look(
-        reporter, env, "Syncpoint, between the COMMITs", before, is_owed=True, moment=True
+    reporter.paragraph(
+        f"Killed with kill -9 (process {process}) at the same point: between the COMMITs."
     )
-    _expect_half(reporter, env, crash)
-    _name_branches(reporter, crash)
-    reporter.say(
+    crash = _inspect_crash(
+        reporter,
+        env,
+        "Syncpoint, between the COMMITs",
+        before,
+        expects_record=True,
+        is_temporary=True,
+    )
+    _expect_partial_commit(reporter, env, crash)
+    _print_in_doubt_branches(reporter, crash)
+    reporter.paragraph(
         "The name identifies the branch: sp:<log>:<member>:<transaction>:<branch>. That log "
         "holds the transaction's decision, which was on disk before the first COMMIT was sent. "
         "No guess is needed:"
     )
     _recover(reporter, env, config, crash)
-    reporter.say(
+    reporter.paragraph(
         "The transfer is complete, as decided. A running service needs no command for this: any "
         "of its processes recovers automatically within seconds."
     )
     return crash
 
 
-def crash_before_decision(reporter: Narrator, env: Stage, config: Path) -> Crash:
+def crash_before_decision(
+    reporter: DemoReporter, env: DemoEnvironment, config: Path
+) -> CrashResult:
     """Kill a Syncpoint transfer before its decision: recovery rolls it back."""
-    reporter.say("Once more, killed after all have prepared but before the decision:")
-    before, balance = env.look(), env.accounts.balance(ACCOUNT)
+    reporter.paragraph("Once more, killed after all have prepared but before the decision:")
+    before, balance = env.snapshot(), env.accounts.balance(ACCOUNT)
     process = _kill_service(config, BEFORE_DECISION)
     reporter.code(f"kill -9 {process}")
-    crash = _look(reporter, env, "Syncpoint, before the decision", before, is_owed=False)
+    crash = _inspect_crash(
+        reporter, env, "Syncpoint, before the decision", before, expects_record=False
+    )
     counts = [len(names) for names in crash.after.in_doubt.values()]
     reporter.expect(set(counts) == {1}, f"branches in doubt: {counts}, not one everywhere")
     reporter.expect(crash.after.money == before.money, "money moved before the decision")
-    _name_branches(reporter, crash)
+    _print_in_doubt_branches(reporter, crash)
     _recover(reporter, env, config, crash)
     # Recovery is followed by one transfer, which moves the amount once.
     undone = env.accounts.balance(ACCOUNT) == balance - AMOUNT
     reporter.expect(undone, "the transfer that was never decided was applied")
-    reporter.say("Rolled back everywhere, as if it had never begun: no commit was decided.")
+    reporter.paragraph("Rolled back everywhere, as if it had never begun: no commit was decided.")
     return crash
 
 
@@ -185,37 +200,39 @@ def _kill_service(config: Path, point: str) -> int:
     )
 
 
-def _look(
-    reporter: Narrator,
-    env: Stage,
+def _inspect_crash(
+    reporter: DemoReporter,
+    env: DemoEnvironment,
     label: str,
-    before: Scene,
+    before: DemoSnapshot,
     *,
-    is_owed: bool,
-    moment: bool = False,
-) -> Crash:
+    expects_record: bool,
+    is_temporary: bool = False,
+) -> CrashResult:
     """Inspect the servers right after a crash, and check that the next transfer is blocked."""
-    blocked, seconds = env.ledger.try_to_move(ACCOUNT)
-    after = env.look()
+    blocked, seconds = env.ledger.try_update(ACCOUNT)
+    after = env.snapshot()
     missing = before.money - after.money
     money = f"Total balance: {after.money:,}."
-    gone = "gone for the moment" if moment else "gone"
-    reporter.bad(f"{money} {missing:,} are {gone}." if missing else money)
+    gone = "gone for the moment" if is_temporary else "gone"
+    reporter.failure(f"{money} {missing:,} are {gone}." if missing else money)
     reporter.expect(bool(blocked), "the branch in doubt does not block the next transfer")
-    reporter.bad(f'The next transfer to that account fails after {seconds:.1f} s: "{blocked}"')
-    if after.seen:
+    reporter.failure(f'The next transfer to that account fails after {seconds:.1f} s: "{blocked}"')
+    if after.topic:
         reporter.expect(
-            after.records == before.records and after.seen.waiting > 0,
-            f"consumers of the topic see {after.seen} after {before.seen}",
+            after.records == before.records and after.topic.blocked_offsets > 0,
+            f"consumers of the topic see {after.topic} after {before.topic}",
         )
-        reporter.bad(
-            f"Consumers of the topic see {count_of(after.records, 'record')}, without this one, "
+        reporter.failure(
+            f"Consumers of the topic see {pluralize(after.records, 'record')}, without this one, "
             "and nothing that is sent after it."
         )
-    return Crash(label, before, after, blocked, is_owed, after)
+    return CrashResult(label, before, after, blocked, expects_record, after)
 
 
-def _expect_half(reporter: Narrator, env: Stage, crash: Crash) -> None:
+def _expect_partial_commit(
+    reporter: DemoReporter, env: DemoEnvironment, crash: CrashResult
+) -> None:
     """Check that accounts has committed and that every other branch is in doubt."""
     reporter.expect(
         crash.after.money == crash.before.money - AMOUNT, f"{AMOUNT} should be gone for now"
@@ -227,19 +244,21 @@ def _expect_half(reporter: Narrator, env: Stage, crash: Crash) -> None:
     )
 
 
-def _name_branches(reporter: Narrator, crash: Crash) -> None:
+def _print_in_doubt_branches(reporter: DemoReporter, crash: CrashResult) -> None:
     branches = [
         (participant, name) for participant, names in crash.after.in_doubt.items() for name in names
     ]
     # Kafka's transactional ids are reused: they name only the log, which knows their transaction.
     logs = {xid.log for _, name in branches if (xid := Xid.parse(name)) is not None}
     for participant, name in branches:
-        reporter.bad(f"In doubt in {participant}: {name}")
+        reporter.failure(f"In doubt in {participant}: {name}")
         is_named = any(name.startswith(Xid.prefix(log)) for log in logs)
         reporter.expect(is_named, "the branch does not name its log")
 
 
-def _recover(reporter: Narrator, env: Stage, config: Path, crash: Crash) -> None:
+def _recover(
+    reporter: DemoReporter, env: DemoEnvironment, config: Path, crash: CrashResult
+) -> None:
     """Run `syncpoint recover` as an operator would, and check the result."""
     reporter.code("$ syncpoint recover --config syncpoint.toml")
     started = time.monotonic()
@@ -250,23 +269,25 @@ def _recover(reporter: Narrator, env: Stage, config: Path, crash: Crash) -> None
         finished.returncode == 0,
         f"syncpoint recover exited with {finished.returncode}: {finished.stderr}",
     )
-    crash.then, crash.locks_left = env.settle(), env.orphaned_locks()
-    reporter.expect(crash.then.money == crash.before.money, "recovery did not bring the money back")
-    reporter.expect(not crash.then.branches, "something is in doubt after the recovery")
+    crash.final, crash.orphaned_locks = env.settle(), env.orphaned_locks()
+    reporter.expect(
+        crash.final.money == crash.before.money, "recovery did not bring the money back"
+    )
+    reporter.expect(not crash.final.branches, "something is in doubt after the recovery")
     seconds = asyncio.run(transfer_once(config, ACCOUNT, AMOUNT))
-    reporter.expect(seconds < NEXT_TRANSFER_SECONDS_MAX, "the next transfer had to wait")
+    reporter.expect(seconds < MAX_NEXT_TRANSFER_SECONDS, "the next transfer had to wait")
     crash.next_transfer = f"done in {seconds * 1000:.0f} ms"
     readers = ""
-    if crash.then.seen:
+    if crash.final.topic:
         reporter.expect(
-            crash.then.records == crash.records_owed,
-            f"consumers of the topic see {crash.then.seen}",
+            crash.final.records == crash.expected_records,
+            f"consumers of the topic see {crash.final.topic}",
         )
-        its = "this one among them" if crash.is_owed else "this one not among them"
-        readers = f" Consumers of the topic see {count_of(crash.then.records, 'record')}, {its}."
-    reporter.good(
+        its = "this one among them" if crash.expects_record else "this one not among them"
+        readers = f" Consumers of the topic see {pluralize(crash.final.records, 'record')}, {its}."
+    reporter.success(
         f"Recovered in {crash.recovery_seconds:.1f} s. Total balance: "
-        f"{crash.then.money:,}.{readers} The next transfer on that account: {crash.next_transfer}."
+        f"{crash.final.money:,}.{readers} The next transfer on that account: {crash.next_transfer}."
     )
 
 

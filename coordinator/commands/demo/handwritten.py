@@ -17,9 +17,9 @@ from aiokafka import AIOKafkaProducer  # type: ignore[import-untyped]
 from psycopg import sql
 
 from syncpoint.coordinator.commands.demo.crash import wait_to_be_killed
-from syncpoint.coordinator.commands.demo.topic import BY_HAND, NAME
+from syncpoint.coordinator.commands.demo.topic import HANDWRITTEN_TRANSACTIONAL_ID, TOPIC_NAME
 
-MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
+UPDATE_BALANCE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
 
 def transfer(accounts_url: str, ledger_url: str, account: int, amount: int) -> None:
@@ -30,9 +30,9 @@ def transfer(accounts_url: str, ledger_url: str, account: int, amount: int) -> N
         psycopg.connect(ledger_url, autocommit=True) as ledger,
     ):
         accounts.execute("BEGIN")
-        accounts.execute(MOVE, (-amount, account))
+        accounts.execute(UPDATE_BALANCE, (-amount, account))
         ledger.execute("BEGIN")
-        ledger.execute(MOVE, (amount, account))
+        ledger.execute(UPDATE_BALANCE, (amount, account))
         accounts.execute(sql.SQL("PREPARE TRANSACTION {}").format(first))
         ledger.execute(sql.SQL("PREPARE TRANSACTION {}").format(second))
         accounts.execute(sql.SQL("COMMIT PREPARED {}").format(first))
@@ -44,10 +44,12 @@ async def transfer_and_publish(
     servers: str, accounts_url: str, ledger_url: str, account: int, amount: int
 ) -> None:
     """Make the transfer and publish a record of it to the topic."""
-    producer = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=BY_HAND)
+    producer = AIOKafkaProducer(
+        bootstrap_servers=servers, transactional_id=HANDWRITTEN_TRANSACTIONAL_ID
+    )
     await producer.start()
     async with producer.transaction():
-        await producer.send_and_wait(NAME, f"{account} {account} {amount}".encode())
+        await producer.send_and_wait(TOPIC_NAME, f"{account} {account} {amount}".encode())
         transfer(accounts_url, ledger_url, account, amount)
     await producer.stop()
 

@@ -13,11 +13,11 @@ from rich.text import Text
 INDENT = 4
 
 
-class NotAsTold(Exception):
+class UnexpectedResult(Exception):
     """The state of the servers differs from what the demo expects."""
 
 
-class Narrator:
+class DemoReporter:
     """Prints the demo's headings, text and results, and checks its expectations."""
 
     def __init__(self, console: Console) -> None:
@@ -33,15 +33,15 @@ class Narrator:
         self.console.print()
         self.console.print(Text(f"{self._chapter}. {text}", style="bold cyan"))
 
-    def say(self, text: str) -> None:
+    def paragraph(self, text: str) -> None:
         """Print a paragraph, collapsing whitespace and line breaks."""
         self.console.print(Text(" ".join(text.split())))
 
-    def good(self, text: str) -> None:
-        self._fact(text, "green")
+    def success(self, text: str) -> None:
+        self._print_result(text, "green")
 
-    def bad(self, text: str) -> None:
-        self._fact(text, "red")
+    def failure(self, text: str) -> None:
+        self._print_result(text, "red")
 
     def code(self, text: str) -> None:
         """Print preformatted lines, such as a program's output."""
@@ -55,14 +55,14 @@ class Narrator:
     def expect(self, condition: bool, message: str) -> None:
         """Raise `UnexpectedResult` with `message` unless `condition` is true."""
         if not condition:
-            raise NotAsTold(message)
+            raise UnexpectedResult(message)
 
-    def _fact(self, text: str, style: str) -> None:
+    def _print_result(self, text: str, style: str) -> None:
         body = Text(" ".join(text.split()), style=style, overflow="fold")
         self.console.print(Padding.indent(body, INDENT))
 
 
-def comparison(title: str, columns: list[str], rows: list[tuple[str, ...]]) -> Table:
+def build_comparison_table(title: str, columns: list[str], rows: list[tuple[str, ...]]) -> Table:
     """Build a table whose first column holds the row labels."""
     table = Table("", *columns, title=title, title_justify="left", box=box.SIMPLE)
     for row in rows:
@@ -70,6 +70,6 @@ def comparison(title: str, columns: list[str], rows: list[tuple[str, ...]]) -> T
     return table
 
 
-def count_of(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Format a count with its noun: 1 record, 2 records."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"

@@ -25,7 +25,7 @@ PlaceOrder = SagaFunction[
 ]
 
 
-class Declined(Exception):
+class CardDeclined(Exception):
     """The payment service has definitely declined the card."""
 
 
@@ -36,11 +36,11 @@ def charge(payments: str, card: str, key: str) -> None:
         urlopen(request, timeout=5).close()
     except HTTPError as error:
         if error.code == 402:
-            raise Declined(f"the card is {card}") from error
+            raise CardDeclined(f"the card is {card}") from error
         raise
 
 
-def make_service(
+def define_saga(
     coordinator: Coordinator, stock: PostgreSQL, deliveries: PostgreSQL, payments: str
 ) -> PlaceOrder:
     """Define the saga as a service author would. `payments` is the URL of an external service."""
@@ -56,7 +56,7 @@ def make_service(
         connection = await stock.connection()
         await connection.execute("UPDATE stock SET pieces = pieces + 1")
 
-    @sagas.step(pivot=True, errors=(Declined,), timeout=10)
+    @sagas.step(pivot=True, errors=(CardDeclined,), timeout=10)
     async def pay(order: str, card: str) -> str:
         await asyncio.to_thread(charge, payments, card, sagas.idempotency_key())
         return f"receipt for {order}"
@@ -82,7 +82,7 @@ def open_service(path: Path, payments: str) -> tuple[Coordinator, PlaceOrder]:
     options = {participant.name: participant.options for participant in parsed.participants}
     stock, deliveries = (PostgreSQL(name, **options[name]) for name in ("accounts", "ledger"))
     coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=[stock, deliveries])
-    return coordinator, make_service(coordinator, stock, deliveries, payments)
+    return coordinator, define_saga(coordinator, stock, deliveries, payments)
 
 
 async def _order_and_stop(path: Path, payments: str, order: str, card: str) -> None:

@@ -14,16 +14,16 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 DECLINED_CARD = "expired"
 
 
-class Payments(ThreadingHTTPServer):
+class PaymentServer(ThreadingHTTPServer):
     """Payment server on a free local port. `statuses` maps idempotency keys to HTTP statuses."""
 
     daemon_threads = True
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.answers: dict[str, int] = {}
+        super().__init__(("127.0.0.1", 0), _PaymentHandler)
+        self.statuses: dict[str, int] = {}
         self.requests = 0
-        self.turn = threading.Lock()
+        self.lock = threading.Lock()
 
     @property
     def url(self) -> str:
@@ -32,18 +32,18 @@ class Payments(ThreadingHTTPServer):
     @property
     def charged(self) -> int:
         """The number of successful payments."""
-        return list(self.answers.values()).count(201)
+        return list(self.statuses.values()).count(201)
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: Payments
+class _PaymentHandler(BaseHTTPRequestHandler):
+    server: PaymentServer
 
     def do_POST(self) -> None:
         card = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        with self.server.turn:
+        with self.server.lock:
             self.server.requests += 1
             status = 402 if card == DECLINED_CARD else 201
-            status = self.server.answers.setdefault(self.headers["Idempotency-Key"], status)
+            status = self.server.statuses.setdefault(self.headers["Idempotency-Key"], status)
         self.send_response(status)
         self.send_header("Content-Length", "0")
         self.end_headers()
@@ -53,9 +53,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def payment_service() -> Iterator[Payments]:
+def payment_service() -> Iterator[PaymentServer]:
     """Run the payment server for the duration of the block."""
-    with Payments() as service:
+    with PaymentServer() as service:
         thread = threading.Thread(target=service.serve_forever, kwargs={"poll_interval": 0.05})
         thread.start()
         try:

@@ -13,8 +13,8 @@ import msgspec
 import psycopg
 from psycopg import sql
 
-from syncpoint.coordinator.commands.demo.topic import Seen, Topic
-from syncpoint.coordinator.commands.servers import server_version, two_servers
+from syncpoint.coordinator.commands.demo.topic import DemoTopic, TopicContents
+from syncpoint.coordinator.commands.servers import run_two_servers, server_version
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -37,7 +37,7 @@ SELECT gid FROM pg_prepared_xacts WHERE database = current_database() ORDER BY p
 _ORPHANED_LOCKS: LiteralString = "SELECT count(*) FROM pg_locks WHERE granted AND pid IS NULL"
 
 
-class Database(msgspec.Struct):
+class DemoDatabase(msgspec.Struct):
     """One of the demo's two databases."""
 
     name: str
@@ -46,10 +46,10 @@ class Database(msgspec.Struct):
 
     def total(self) -> int:
         """Return the committed total of all balances."""
-        return self._value("SELECT sum(balance) FROM account")
+        return self._query_int("SELECT sum(balance) FROM account")
 
     def balance(self, account: int) -> int:
-        return self._value("SELECT balance FROM account WHERE id = %s", account)
+        return self._query_int("SELECT balance FROM account WHERE id = %s", account)
 
     def prepared(self) -> list[str]:
         """Return the names of the prepared branches."""
@@ -64,9 +64,9 @@ class Database(msgspec.Struct):
 
     def orphaned_locks(self) -> int:
         """Count the locks that prepared branches hold."""
-        return self._value(_ORPHANED_LOCKS)
+        return self._query_int(_ORPHANED_LOCKS)
 
-    def try_to_move(self, account: int) -> tuple[str, float]:
+    def try_update(self, account: int) -> tuple[str, float]:
         """Update a row and roll back; return the lock error or "", and the elapsed seconds."""
         started = time.monotonic()
         reason = ""
@@ -93,7 +93,7 @@ class Database(msgspec.Struct):
             connection.execute(_TABLE)
             connection.execute(_FILL.format(BALANCE, ACCOUNTS))
 
-    def _value(self, query: LiteralString, *values: object) -> int:
+    def _query_int(self, query: LiteralString, *values: object) -> int:
         with self._connect() as connection:
             row = connection.execute(query, values).fetchone()
             assert row is not None
@@ -103,7 +103,7 @@ class Database(msgspec.Struct):
         return psycopg.connect(self.url, autocommit=True)
 
 
-class Scene(msgspec.Struct):
+class DemoSnapshot(msgspec.Struct):
     """State of the servers at one point in time.
 
     `in_doubt` maps each participant to its in-doubt branches. `topic` is None without Kafka.
@@ -111,7 +111,7 @@ class Scene(msgspec.Struct):
 
     money: int
     in_doubt: dict[str, list[str]]
-    seen: Seen | None
+    topic: TopicContents | None
 
     @property
     def branches(self) -> list[str]:
@@ -119,19 +119,19 @@ class Scene(msgspec.Struct):
 
     @property
     def records(self) -> int:
-        return self.seen.records if self.seen else 0
+        return self.topic.records if self.topic else 0
 
 
-class Stage(msgspec.Struct):
+class DemoEnvironment(msgspec.Struct):
     """Both databases, and the topic or the reason why there is none."""
 
-    accounts: Database
-    ledger: Database
-    topic: Topic | None
-    why_no_topic: str
+    accounts: DemoDatabase
+    ledger: DemoDatabase
+    topic: DemoTopic | None
+    topic_error: str
 
     @property
-    def databases(self) -> Sequence[Database]:
+    def databases(self) -> Sequence[DemoDatabase]:
         return (self.accounts, self.ledger)
 
     @property
@@ -151,19 +151,19 @@ class Stage(msgspec.Struct):
         counts, ages = zip(*(database.in_doubt() for database in self.databases), strict=True)
         return sum(counts), max(ages)
 
-    def look(self) -> Scene:
+    def snapshot(self) -> DemoSnapshot:
         """Return the current state of the servers."""
-        return self._scene(self.topic.look() if self.topic else None)
+        return self._build_snapshot(self.topic.read() if self.topic else None)
 
-    def settle(self) -> Scene:
+    def settle(self) -> DemoSnapshot:
         """Return the state of the servers once consumers can see every decided transaction."""
-        return self._scene(self.topic.settle() if self.topic else None)
+        return self._build_snapshot(self.topic.settle() if self.topic else None)
 
-    def _scene(self, contents: Seen | None) -> Scene:
+    def _build_snapshot(self, contents: TopicContents | None) -> DemoSnapshot:
         in_doubt = {database.name: database.prepared() for database in self.databases}
         if contents is not None:
-            in_doubt["events"] = contents.is_open
-        return Scene(self.total(), in_doubt, contents)
+            in_doubt["events"] = contents.open_transactions
+        return DemoSnapshot(self.total(), in_doubt, contents)
 
     def write_config(self, directory: Path, log: str = "") -> Path:
         """Write the demo's `syncpoint.toml`. By default the log is a file in the same directory."""
@@ -187,17 +187,17 @@ class Stage(msgspec.Struct):
 
 
 @contextmanager
-def set_stage(*, with_topic: bool = True) -> Iterator[Stage]:
+def start_environment(*, with_topic: bool = True) -> Iterator[DemoEnvironment]:
     """Run two servers with their accounts, and a broker if possible, during the block."""
     with ExitStack() as stack:
         brokers = Brokers()
         stack.callback(brokers.close)
         starter = stack.enter_context(ThreadPoolExecutor(1))
         starting = starter.submit(brokers.start) if with_topic else None
-        first, second = stack.enter_context(two_servers())
-        env = Stage(
-            Database("accounts", first, first.create_database("accounts")),
-            Database("ledger", second, second.create_database("ledger")),
+        first, second = stack.enter_context(run_two_servers())
+        env = DemoEnvironment(
+            DemoDatabase("accounts", first, first.create_database("accounts")),
+            DemoDatabase("ledger", second, second.create_database("ledger")),
             None,
             "",
         )
@@ -205,7 +205,7 @@ def set_stage(*, with_topic: bool = True) -> Iterator[Stage]:
             database.create()
         if starting is not None:
             try:
-                env.topic = Topic(starting.result())
+                env.topic = DemoTopic(starting.result())
             except ConfigurationError as error:
-                env.why_no_topic = str(error)
+                env.topic_error = str(error)
         yield env

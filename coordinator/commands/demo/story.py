@@ -16,136 +16,155 @@ from pathlib import Path
 import psycopg
 from aiokafka.errors import KafkaError  # type: ignore[import-untyped]
 
-from syncpoint.coordinator.commands.demo.crash import CrashMissed
+from syncpoint.coordinator.commands.demo.crash import CrashPointMissed
 from syncpoint.coordinator.commands.demo.crashes import (
-    Crash,
+    CrashResult,
     crash_before_decision,
     crash_between_commits,
-    crash_by_hand,
+    crash_handwritten,
 )
-from syncpoint.coordinator.commands.demo.narrator import Narrator, NotAsTold, comparison, count_of
-from syncpoint.coordinator.commands.demo.orders import tell_orders
-from syncpoint.coordinator.commands.demo.stage import ACCOUNTS, BALANCE, Stage, set_stage
-from syncpoint.coordinator.commands.demo.topic import NAME
-from syncpoint.coordinator.commands.demo.traffic import AT_ONCE, run_traffic
-from syncpoint.coordinator.commands.output import progress_bar, results
+from syncpoint.coordinator.commands.demo.narrator import (
+    DemoReporter,
+    UnexpectedResult,
+    build_comparison_table,
+    pluralize,
+)
+from syncpoint.coordinator.commands.demo.orders import run_saga_scenario
+from syncpoint.coordinator.commands.demo.stage import (
+    ACCOUNTS,
+    BALANCE,
+    DemoEnvironment,
+    start_environment,
+)
+from syncpoint.coordinator.commands.demo.topic import TOPIC_NAME
+from syncpoint.coordinator.commands.demo.traffic import CONCURRENCY, run_traffic
+from syncpoint.coordinator.commands.output import progress_bar, stdout_console
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.participants.kafka.jars import VERSION
 
 
 def run(*, transfers: int, keep: bool) -> int:
     """Run the demo; return 0 if every result was as expected, otherwise 1."""
-    reporter = Narrator(results())
-    return told(reporter, lambda: _tell(reporter, transfers, keep))
+    reporter = DemoReporter(stdout_console())
+    return run_scenario(reporter, lambda: _run_chapters(reporter, transfers, keep))
 
 
-def told(reporter: Narrator, scenario: Callable[[], None]) -> int:
+def run_scenario(reporter: DemoReporter, scenario: Callable[[], None]) -> int:
     """Run a scenario and return 0, or print its failure and return 1."""
     try:
         scenario()
     except (ConfigurationError, BrokenPipeError):
         raise
     except (
-        NotAsTold, CrashMissed, TransactionError, psycopg.Error, KafkaError, ExceptionGroup, OSError
+        UnexpectedResult, CrashPointMissed, TransactionError, psycopg.Error, KafkaError, ExceptionGroup, OSError
     ) as error:  # fmt: skip
         cause: BaseException = error
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
-        reporter.bad(f"The demo did not go as expected: {one_line(cause)}")
+        reporter.failure(f"The demo did not go as expected: {one_line(cause)}")
         return 1
     return 0
 
 
-def _tell(reporter: Narrator, transfers: int, keep: bool) -> None:
+def _run_chapters(reporter: DemoReporter, transfers: int, keep: bool) -> None:
     reporter.title("Syncpoint: all or nothing")
-    reporter.say(
+    reporter.paragraph(
         "Money leaves one database and arrives in another, and a record of it is sent to a "
         "topic. Either all of that happens or none of it, even if a process is killed. This demo "
         "uses real servers."
     )
     reporter.chapter("Real servers")
     started = time.monotonic()
-    with set_stage() as env, tempfile.TemporaryDirectory(prefix="syncpoint-demo-") as directory:
-        _introduce(reporter, env, time.monotonic() - started)
+    with (
+        start_environment() as env,
+        tempfile.TemporaryDirectory(prefix="syncpoint-demo-") as directory,
+    ):
+        _print_servers(reporter, env, time.monotonic() - started)
         config = env.write_config(Path(directory))
         reporter.chapter(f"{transfers} transfers with Syncpoint")
         _run_traffic(reporter, env, config, transfers)
         reporter.chapter("A crash with hand-written code")
-        handwritten = crash_by_hand(reporter, env)
+        handwritten = crash_handwritten(reporter, env)
         reporter.chapter("The same crash, with Syncpoint")
         between = crash_between_commits(reporter, env, config)
         reporter.chapter("Killed a little earlier, with Syncpoint")
         earlier = crash_before_decision(reporter, env, config)
         reporter.chapter("Summary of the crashes")
-        _compare(reporter, [handwritten, between, earlier])
+        _print_comparison(reporter, [handwritten, between, earlier])
         reporter.chapter("An order over three services, as a saga")
-        tell_orders(reporter, env, config)
+        run_saga_scenario(reporter, env, config)
         if keep:
-            _keep(reporter, env, config)
+            _keep_servers_running(reporter, env, config)
 
 
-def _introduce(reporter: Narrator, env: Stage, seconds: float) -> None:
+def _print_servers(reporter: DemoReporter, env: DemoEnvironment, seconds: float) -> None:
     kafka = f" and Apache Kafka {VERSION}" if env.topic else ""
-    reporter.say(
+    reporter.paragraph(
         f"""Started two PostgreSQL {env.version} servers{kafka} in {seconds:.1f} s, without root
         and without Docker. They know nothing of each other."""
     )
     for database in env.databases:
         address = f"127.0.0.1:{database.server.port}"
-        reporter.good(f"{database.name}: {address}, {ACCOUNTS} accounts with {BALANCE:,} in each")
+        reporter.success(
+            f"{database.name}: {address}, {ACCOUNTS} accounts with {BALANCE:,} in each"
+        )
     if env.topic:
-        reporter.good(f"events: {env.topic.servers}, the topic {NAME}, empty")
+        reporter.success(f"events: {env.topic.servers}, the topic {TOPIC_NAME}, empty")
     else:
-        reporter.bad(f"The demo continues without a topic: {env.why_no_topic}")
-    reporter.say(
+        reporter.failure(f"The demo continues without a topic: {env.topic_error}")
+    reporter.paragraph(
         f"Total balance of both databases: {env.total():,}. It must be the same at the end."
     )
 
 
-def _run_traffic(reporter: Narrator, env: Stage, config: Path, transfers: int) -> None:
+def _run_traffic(
+    reporter: DemoReporter, env: DemoEnvironment, config: Path, transfers: int
+) -> None:
     before = env.total()
     with progress_bar(reporter.console) as bar:
         task = bar.add_task("transfers", total=transfers)
         seconds = asyncio.run(run_traffic(config, transfers, lambda: bar.advance(task)))
     record = " and a record" if env.topic else ""
-    reporter.say(
-        f"{transfers} transfers, {AT_ONCE} at a time, each with a change in both "
+    reporter.paragraph(
+        f"{transfers} transfers, {CONCURRENCY} at a time, each with a change in both "
         f"databases{record}: {seconds:.1f} s. Throughput: {transfers / seconds:,.0f} per second."
     )
     after = env.settle()
     reporter.expect(after.money == before, "the transfers changed the amount of money")
     reporter.expect(not after.branches, "a finished transfer left a branch in doubt")
     readers = ""
-    if after.seen:
-        reporter.expect(after.records == transfers, f"consumers of the topic see {after.seen}")
-        readers = f" Consumers of the topic see {count_of(after.records, 'record')}."
-    reporter.good(f"Total balance: {after.money:,}.{readers} Nothing is left in doubt.")
+    if after.topic:
+        reporter.expect(after.records == transfers, f"consumers of the topic see {after.topic}")
+        readers = f" Consumers of the topic see {pluralize(after.records, 'record')}."
+    reporter.success(f"Total balance: {after.money:,}.{readers} Nothing is left in doubt.")
 
 
-def _compare(reporter: Narrator, crashes: list[Crash]) -> None:
+def _print_comparison(reporter: DemoReporter, crashes: list[CrashResult]) -> None:
     def row(name: str, *cells: object) -> tuple[str, ...]:
         return (name, *(str(cell) for cell in cells))
 
     handwritten = crashes[0]
     recovered = ["never by itself", *(f"{crash.recovery_seconds:.1f}" for crash in crashes[1:])]
     at_the_end = [f"{handwritten.after.money:,} (or a guess)"]
-    at_the_end += [f"{crash.then.money:,}" for crash in crashes[1:]]
-    records = [f"{crash.then.records} of {crash.records_owed}" for crash in crashes]
+    at_the_end += [f"{crash.final.money:,}" for crash in crashes[1:]]
+    records = [f"{crash.final.records} of {crash.expected_records}" for crash in crashes]
     rows = [
         row("money before the crash", *(f"{crash.before.money:,}" for crash in crashes)),
         row("money after the crash", *(f"{crash.after.money:,}" for crash in crashes)),
         row("seconds to recover", *recovered),
         row("money at the end", *at_the_end),
-        *([row("visible records", *records)] if handwritten.then.seen else []),
-        row("branches still in doubt", *(len(crash.then.branches) for crash in crashes)),
-        row("locks still held", *(crash.locks_left for crash in crashes)),
+        *([row("visible records", *records)] if handwritten.final.topic else []),
+        row("branches still in doubt", *(len(crash.final.branches) for crash in crashes)),
+        row("locks still held", *(crash.orphaned_locks for crash in crashes)),
         row("the next transfer", *(crash.next_transfer for crash in crashes)),
     ]
-    reporter.table(comparison("Killed with kill -9", [crash.who for crash in crashes], rows))
+    reporter.table(
+        build_comparison_table("Killed with kill -9", [crash.label for crash in crashes], rows)
+    )
 
 
-def _keep(reporter: Narrator, env: Stage, config: Path) -> None:
-    reporter.say("The servers keep running until Ctrl-C:")
+def _keep_servers_running(reporter: DemoReporter, env: DemoEnvironment, config: Path) -> None:
+    reporter.paragraph("The servers keep running until Ctrl-C:")
     for database in env.databases:
         reporter.code(database.url)
     if env.topic:
@@ -154,4 +173,4 @@ def _keep(reporter: Narrator, env: Stage, config: Path) -> None:
     try:
         threading.Event().wait()
     except KeyboardInterrupt:
-        reporter.say("Stopping the servers.")
+        reporter.paragraph("Stopping the servers.")

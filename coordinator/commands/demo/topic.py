@@ -12,17 +12,17 @@ import msgspec
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer  # type: ignore[import-untyped]
 
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import Cluster
+from syncpoint.participants.kafka.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.location import Location
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
 
-NAME = "transfers"
-BY_HAND = "transfers-by-hand"
+TOPIC_NAME = "transfers"
+HANDWRITTEN_TRANSACTIONAL_ID = "transfers-by-hand"
 """The transactional id of the hand-written program."""
-SETTLE_SECONDS_MAX = 10.0
+SETTLE_TIMEOUT = 10.0
 
 
-class Seen(msgspec.Struct):
+class TopicContents(msgspec.Struct):
     """State of the topic for a read-committed consumer.
 
     Attributes:
@@ -32,69 +32,74 @@ class Seen(msgspec.Struct):
     """
 
     records: int
-    waiting: int
-    is_open: list[str]
+    blocked_offsets: int
+    open_transactions: list[str]
 
 
-class Topic:
+class DemoTopic:
     """A single-partition topic, created on running brokers."""
 
     def __init__(self, brokers: Brokers) -> None:
         self.servers = brokers.bootstrap_servers
-        brokers.create_topic(NAME)
+        brokers.create_topic(TOPIC_NAME)
 
-    def look(self) -> Seen:
+    def read(self) -> TopicContents:
         """Return the topic's current contents."""
-        return asyncio.run(self._look())
+        return asyncio.run(self._read())
 
-    def settle(self) -> Seen:
+    def settle(self) -> TopicContents:
         """Return the contents once no transaction is open, or after `SETTLE_TIMEOUT`.
 
         Brokers acknowledge a commit when it is decided; consumers see it a moment later.
         """
-        deadline = time.monotonic() + SETTLE_SECONDS_MAX
+        deadline = time.monotonic() + SETTLE_TIMEOUT
         while True:
-            contents = self.look()
-            if not (contents.waiting or contents.is_open) or time.monotonic() > deadline:
+            contents = self.read()
+            if (
+                not (contents.blocked_offsets or contents.open_transactions)
+                or time.monotonic() > deadline
+            ):
                 return contents
 
-    def start_again_by_hand(self) -> None:
+    def restart_handwritten_producer(self) -> None:
         """Start the hand-written program's producer again, which aborts its open transaction."""
-        asyncio.run(self._start_again())
+        asyncio.run(self._restart_producer())
 
-    async def _look(self) -> Seen:
-        async with self._reader("read_uncommitted") as all_records:
-            written = await _end(all_records)
-        async with self._reader("read_committed") as consumer:
-            end, records = await _end(consumer), 0
+    async def _read(self) -> TopicContents:
+        async with self._open_consumer("read_uncommitted") as all_records:
+            written = await _get_end_offset(all_records)
+        async with self._open_consumer("read_committed") as consumer:
+            end, records = await _get_end_offset(consumer), 0
             (partition,) = consumer.assignment()
             while await consumer.position(partition) < end:
                 batches = await consumer.getmany(timeout_ms=100)
                 records += sum(len(batch) for batch in batches.values())
-        return Seen(records, written - end, await self._open_transactions())
+        return TopicContents(records, written - end, await self._list_open_transactions())
 
-    async def _open_transactions(self) -> list[str]:
-        cluster = Cluster("events", Location.of("events", self.servers))
+    async def _list_open_transactions(self) -> list[str]:
+        cluster = KafkaCluster("events", KafkaConnectionConfig.from_options("events", self.servers))
         try:
             await cluster.open()
-            responses = await cluster.ask_every_broker(
+            responses = await cluster.request_all_brokers(
                 lambda: messages.list_transactions(["Ongoing"])
             )
         finally:
             await cluster.close()
         return [str(state[0]) for response in responses for state in response.transaction_states]
 
-    async def _start_again(self) -> None:
-        producer = AIOKafkaProducer(bootstrap_servers=self.servers, transactional_id=BY_HAND)
+    async def _restart_producer(self) -> None:
+        producer = AIOKafkaProducer(
+            bootstrap_servers=self.servers, transactional_id=HANDWRITTEN_TRANSACTIONAL_ID
+        )
         try:
             await producer.start()
         finally:
             await producer.stop()
 
     @asynccontextmanager
-    async def _reader(self, isolation_level: str) -> AsyncIterator[Any]:
+    async def _open_consumer(self, isolation_level: str) -> AsyncIterator[Any]:
         consumer = AIOKafkaConsumer(
-            NAME,
+            TOPIC_NAME,
             bootstrap_servers=self.servers,
             isolation_level=isolation_level,
             auto_offset_reset="earliest",
@@ -107,7 +112,7 @@ class Topic:
             await consumer.stop()
 
 
-async def _end(consumer: Any) -> int:
+async def _get_end_offset(consumer: Any) -> int:
     """Return the topic's end offset at this consumer's isolation level."""
     (end,) = (await consumer.end_offsets(list(consumer.assignment()))).values()
     return int(end)

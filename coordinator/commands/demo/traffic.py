@@ -11,15 +11,15 @@ from pathlib import Path
 from syncpoint.coordinator.commands.demo.stage import ACCOUNTS
 from syncpoint.coordinator.commands.demo.transfer import open_service
 
-AT_ONCE = 16
-AMOUNT_MAX = 50
+CONCURRENCY = 16
+MAX_AMOUNT = 50
 SEED = 1
 
 
 async def run_traffic(config: Path, transfers: int, advance: Callable[[], None]) -> float:
     """Run the transfers, calling `advance` after each, and return the elapsed seconds."""
     coordinator, transfer = open_service(config)
-    pending = islice(orders(), transfers)
+    pending = islice(generate_transfers(), transfers)
 
     async def work() -> None:
         for source, target, amount in pending:
@@ -30,7 +30,7 @@ async def run_traffic(config: Path, transfers: int, advance: Callable[[], None])
     async with coordinator:
         started = loop.time()
         async with asyncio.TaskGroup() as workers:
-            for _ in range(AT_ONCE):
+            for _ in range(CONCURRENCY):
                 workers.create_task(work())
         return loop.time() - started
 
@@ -45,9 +45,9 @@ async def transfer_once(config: Path, account: int, amount: int) -> float:
         return loop.time() - started
 
 
-def orders() -> Iterator[tuple[int, int, int]]:
+def generate_transfers() -> Iterator[tuple[int, int, int]]:
     """Yield (source, target, amount) indefinitely. A negative amount reverses the direction."""
     rng = random.Random(SEED)
     while True:
-        amount = rng.randint(1, AMOUNT_MAX) * rng.choice((1, -1))
+        amount = rng.randint(1, MAX_AMOUNT) * rng.choice((1, -1))
         yield rng.randint(1, ACCOUNTS), rng.randint(1, ACCOUNTS), amount

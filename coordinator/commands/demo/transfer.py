@@ -14,8 +14,8 @@ from pathlib import Path
 
 from syncpoint.coordinator import Coordinator, config
 from syncpoint.coordinator.commands.demo.crash import wait_to_be_killed
-from syncpoint.coordinator.commands.demo.topic import NAME
-from syncpoint.coordinator.model import Branch, Ending
+from syncpoint.coordinator.commands.demo.topic import TOPIC_NAME
+from syncpoint.coordinator.model import Branch, BranchOutcome
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.kafka import Kafka
 from syncpoint.participants.postgres import PostgreSQL
@@ -32,7 +32,7 @@ Transfer = Callable[[int, int, int], Awaitable[None]]
 class SlowPostgreSQL(PostgreSQL):
     """PostgreSQL participant that never sends COMMIT PREPARED."""
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         await asyncio.Event().wait()
         return await super().commit(branch)
 
@@ -43,7 +43,7 @@ class SlowPostgreSQL(PostgreSQL):
 class SlowKafka(Kafka):
     """Kafka participant that never sends its commit."""
 
-    async def commit(self, branch: Branch) -> Ending:
+    async def commit(self, branch: Branch) -> BranchOutcome:
         await asyncio.Event().wait()
         return await super().commit(branch)
 
@@ -51,7 +51,7 @@ class SlowKafka(Kafka):
         """Disable the fast path, so that `commit` is always used."""
 
 
-def make_service(
+def define_transfer(
     coordinator: Coordinator, accounts: PostgreSQL, ledger: PostgreSQL, events: Kafka | None
 ) -> Transfer:
     """Define the transfer as a service author would."""
@@ -63,7 +63,7 @@ def make_service(
         connection = await ledger.connection()
         await connection.execute(MOVE, (amount, target))
         if events is not None:
-            await events.send(NAME, f"{source} {target} {amount}".encode())
+            await events.send(TOPIC_NAME, f"{source} {target} {amount}".encode())
 
     return transfer
 
@@ -83,7 +83,7 @@ def open_service(path: Path, *, slow: bool = False) -> tuple[Coordinator, Transf
         participant for participant in (accounts, ledger, events) if participant is not None
     ]
     coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=participants)
-    return coordinator, make_service(coordinator, accounts, ledger, events)
+    return coordinator, define_transfer(coordinator, accounts, ledger, events)
 
 
 async def _transfer_and_stop(path: Path, point: str, account: int, amount: int) -> None:

@@ -6,21 +6,21 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from syncpoint.coordinator.consul.client import Consul
-from syncpoint.coordinator.log.findings import must
+from syncpoint.coordinator.consul.client import ConsulStore
+from syncpoint.coordinator.log.findings import must_change
 from syncpoint.coordinator.participant import Finding, Level
 
-_VERSION_LEAST = (1, 7)
-_ELECTION_MILLISECONDS = 1000
+_MIN_VERSION = (1, 7)
+_MAX_ELECTION_TIMEOUT_MS = 1000
 """The election timeout with `raft_multiplier = 1`. Consul's default multiplier is 5."""
 
 
-async def look_at_servers(client: Consul) -> list[Finding]:
+async def check_servers(client: ConsulStore) -> list[Finding]:
     """Query the servers and the agent, and return the findings."""
-    return list(findings_of(await client.servers(), await client.agent()))
+    return list(evaluate_servers(await client.servers(), await client.agent()))
 
 
-def findings_of(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterator[Finding]:
+def evaluate_servers(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterator[Finding]:
     """Yield findings. `agent` is the response of `/v1/agent/self`, or None if access is denied."""
     if len(servers) < 3:
         message = f"{len(servers)} Consul servers hold the log: the loss of one stops or loses it"
@@ -31,17 +31,21 @@ def findings_of(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterato
         return
     version = str(agent.get("Config", {}).get("Version", ""))
     match = re.match(r"(\d+)\.(\d+)", version)
-    if match is not None and (int(match[1]), int(match[2])) < _VERSION_LEAST:
+    if match is not None and (int(match[1]), int(match[2])) < _MIN_VERSION:
         message = f"the agent is Consul {version}: a log needs 1.7 or later"
-        yield must("version", message, "upgrade it, or use another location in the log's URL")
-    seconds = _seconds(str(agent.get("DebugConfig", {}).get("ConsulRaftElectionTimeout", "")))
-    if seconds * 1000 > _ELECTION_MILLISECONDS:
+        yield must_change(
+            "version", message, "upgrade it, or use another location in the log's URL"
+        )
+    seconds = _parse_duration(
+        str(agent.get("DebugConfig", {}).get("ConsulRaftElectionTimeout", ""))
+    )
+    if seconds * 1000 > _MAX_ELECTION_TIMEOUT_MS:
         message = f"after the loss of its leader Consul waits {seconds:g} s before it elects one"
         fix = "set `performance { raft_multiplier = 1 }` on its servers"
         yield Finding("take-over", Level.NOTE, message, fix)
 
 
-def _seconds(text: str) -> float:
+def _parse_duration(text: str) -> float:
     """Parse a short Go duration, such as 5s, 1.5s or 500ms, into seconds."""
     match = re.fullmatch(r"([\d.]+)(ms|s)", text)
     return 0.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)

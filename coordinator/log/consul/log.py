@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.consul.client import Consul
-from syncpoint.coordinator.consul.place import ConsulPlace
+from syncpoint.coordinator.consul.client import ConsulStore
+from syncpoint.coordinator.consul.place import ConsulURL
 from syncpoint.coordinator.log.consul import inspection
-from syncpoint.coordinator.log.shared.silent import SilentLog
+from syncpoint.coordinator.log.shared.silent import UnidentifiedStoreLog
 from syncpoint.coordinator.participant import Finding
 
 
-class ConsulLog(SilentLog):
+class ConsulLog(UnidentifiedStoreLog):
     """A decision log below a prefix in Consul's key-value store."""
 
-    place: ConsulPlace
+    location: ConsulURL
 
-    def __init__(self, location: ConsulPlace) -> None:
+    def __init__(self, location: ConsulURL) -> None:
         super().__init__(location, location.prefix)
 
-    def _connect(self) -> Consul:
-        return Consul(self.place)
+    def _connect(self) -> ConsulStore:
+        return ConsulStore(self.location)
 
-    async def _look_at_servers(self, client: Consul) -> list[Finding]:
-        return await inspection.look_at_servers(client)
+    async def _check_servers(self, client: ConsulStore) -> list[Finding]:
+        return await inspection.check_servers(client)

@@ -12,71 +12,81 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.pages import Metrics, read_metrics
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.etcd.status import MemberStatus
-from syncpoint.coordinator.log.etcd.compaction import AUTOMATIC, ONLY_ROOT
-from syncpoint.coordinator.log.etcd.opening import SEEN_AGAIN, UNSEEN, cluster_of
-from syncpoint.coordinator.log.etcd.versions import count_voters, known_flaws, versions_of
-from syncpoint.coordinator.log.findings import must
-from syncpoint.coordinator.log.shared.inspection import look_inside
-from syncpoint.coordinator.log.shared.layout import Layout
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.pages import EtcdMetrics, read_metrics
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
+from syncpoint.coordinator.log.etcd.compaction import AUTO_COMPACTION_HINT, ROOT_REQUIRED
+from syncpoint.coordinator.log.etcd.opening import (
+    STATUS_HIDDEN,
+    STATUS_HIDDEN_HINT,
+    first_reachable_member,
+)
+from syncpoint.coordinator.log.etcd.versions import (
+    count_voters,
+    describe_known_bugs,
+    distinct_versions,
+)
+from syncpoint.coordinator.log.findings import must_change
+from syncpoint.coordinator.log.shared.inspection import check_contents
+from syncpoint.coordinator.log.shared.layout import Keyspace
 from syncpoint.coordinator.participant import Finding, Level, LogCheck
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
-    Relation,
-    Target,
+    KVTransaction,
 )
 
 MEGABYTE = 1024 * 1024
-QUOTA_DEFAULT = 2 * 1024 * MEGABYTE
-FULL_AT = 0.8
-CLOCK_SECONDS_MOST = 5.0
+DEFAULT_QUOTA = 2 * 1024 * MEGABYTE
+QUOTA_WARNING_RATIO = 0.8
+MAX_CLOCK_SKEW = 5.0
 
-_AHEAD = 1 << 62
+_FUTURE_REVISION = 1 << 62
 """A revision that is never reached."""
-_AUTOMATIC_SECONDS = 2 * 3600.0
-_NAMED_MOST = 10
-_LOOKS_MOST = 3
-_PAUSE_SECONDS = 0.2
+_MAX_COMPACTION_AGE = 2 * 3600.0
+_MAX_LISTED = 10
+_MAX_POLLS = 3
+_POLL_INTERVAL = 0.2
 
 
-async def inspect(location: EtcdPlace, layout: Layout, settings: Settings) -> LogCheck:
+async def check_log(location: EtcdURL, layout: Keyspace, settings: Settings) -> LogCheck:
     """Check the log without opening or creating it."""
-    etcd = Etcd(location)
+    etcd = EtcdStore(location)
     try:
         await etcd.open()
         members = await etcd.status()
-        cluster = cluster_of(members, location)
+        cluster = first_reachable_member(members, location)
         voters = await count_voters(etcd, members)
-        metrics = await _pages(location, members)
-        unsynced = await _lazy(etcd, location, layout, members, metrics)
-        may_compact = await etcd.compact(_AHEAD)
-        log, contents = await look_inside(etcd, location, layout, settings, cluster)
+        metrics = await _read_all_metrics(location, members)
+        unsynced = await _find_unsynced_members(etcd, location, layout, members, metrics)
+        may_compact = await etcd.compact(_FUTURE_REVISION)
+        log, contents = await check_contents(etcd, location, layout, settings, cluster)
     except (ConfigurationError, LogUnavailable) as error:
         fix = "fix that, or use another location in the log's URL"
-        return LogCheck(None, [must("place", f"{location} cannot be used: {one_line(error)}", fix)])
+        return LogCheck(
+            None, [must_change("place", f"{location} cannot be used: {one_line(error)}", fix)]
+        )
     finally:
         await etcd.close()
     return LogCheck(
         log,
         [
-            _place(location, members),
-            *_hidden(members),
-            of_version(members, voters),
-            _space(members, metrics),
-            *([] if may_compact else [_former_values(metrics)]),
-            _durability(members, metrics, unsynced),
-            *_clocks(metrics),
+            _check_reachability(location, members),
+            *_check_status_access(members),
+            check_version(members, voters),
+            _check_space(members, metrics),
+            *([] if may_compact else [_check_auto_compaction(metrics)]),
+            _check_durability(members, metrics, unsynced),
+            *_check_clocks(metrics),
             *contents,
         ],
     )
 
 
-def _place(location: EtcdPlace, members: Sequence[MemberStatus]) -> Finding:
+def _check_reachability(location: EtcdURL, members: Sequence[EtcdMemberStatus]) -> Finding:
     unreachable = [f"{member.endpoint} ({member.failure})" for member in members if member.failure]
     if unreachable:
         fix = "start them again: if one more is lost, every commit may stop"
@@ -90,34 +100,36 @@ def _place(location: EtcdPlace, members: Sequence[MemberStatus]) -> Finding:
     return Finding("place", Level.OK, f"{location}: all {len(members)} members answer")
 
 
-def _hidden(members: Sequence[MemberStatus]) -> Iterator[Finding]:
+def _check_status_access(members: Sequence[EtcdMemberStatus]) -> Iterator[Finding]:
     """Report members whose status is available only to root."""
     hidden = [member for member in members if member.only_root]
     unseen = [member.endpoint for member in hidden if member.surplus is None]
     if unseen:
         message = (
             f"{', '.join(unseen)} hides its version, its free space and whether it was restored "
-            f"from a snapshot: {UNSEEN}"
+            f"from a snapshot: {STATUS_HIDDEN}"
         )
-        yield Finding("status", Level.NOTE, message, SEEN_AGAIN)
+        yield Finding("status", Level.NOTE, message, STATUS_HIDDEN_HINT)
     elif hidden:
         message = "etcd reports it only to root: its public HTTP pages were read instead"
         yield Finding("status", Level.OK, message)
 
 
-def of_version(members: Sequence[MemberStatus], voters: int | None = None) -> Finding:
+def check_version(members: Sequence[EtcdMemberStatus], voters: int | None = None) -> Finding:
     """Report versions known to lose data. `voters` defaults to the number of `members`."""
-    versions = versions_of(members)
-    problem, fix = known_flaws(versions, voters or len(members))
+    versions = distinct_versions(members)
+    problem, fix = describe_known_bugs(versions, voters or len(members))
     if problem:
-        return must("version", f"etcd loses decisions: {problem}", fix)
+        return must_change("version", f"etcd loses decisions: {problem}", fix)
     return Finding("version", Level.OK, f"etcd {', '.join(versions) or 'of an unknown version'}")
 
 
-def _space(members: Sequence[MemberStatus], metrics: Mapping[str, Metrics]) -> Finding:
+def _check_space(
+    members: Sequence[EtcdMemberStatus], metrics: Mapping[str, EtcdMetrics]
+) -> Finding:
     alarms = [error for member in members for error in member.errors if "alarm:" in error]
     if alarms:
-        return must(
+        return must_change(
             "space" if "NOSPACE" in alarms[0] else "alarm",
             f"etcd has raised an alarm, and rejects writes: {', '.join(sorted(set(alarms)))}",
             "for NOSPACE free up space: etcdctl defrag, raise --quota-backend-bytes if that is "
@@ -125,34 +137,38 @@ def _space(members: Sequence[MemberStatus], metrics: Mapping[str, Metrics]) -> F
         )
     size = max(member.size for member in members)
     if not size:
-        return Finding("space", Level.NOTE, "etcd's space usage is not available", SEEN_AGAIN)
+        return Finding(
+            "space", Level.NOTE, "etcd's space usage is not available", STATUS_HIDDEN_HINT
+        )
     known = [member.quota for member in members if member.quota]
     known += [member.quota for member in metrics.values() if member.quota]
-    quota = min(known, default=QUOTA_DEFAULT)
+    quota = min(known, default=DEFAULT_QUOTA)
     usage = f"{size // MEGABYTE} MB of a quota of {quota // MEGABYTE} MB"
-    if size > FULL_AT * quota:
+    if size > QUOTA_WARNING_RATIO * quota:
         fix = "raise --quota-backend-bytes, or lower retention and key_retention; then defragment"
         return Finding("space", Level.NOTE, f"{usage}: when it is full nothing can begin", fix)
     return Finding("space", Level.OK, usage)
 
 
-def _former_values(metrics: Mapping[str, Metrics]) -> Finding:
+def _check_auto_compaction(metrics: Mapping[str, EtcdMetrics]) -> Finding:
     """Check that etcd compacts automatically, for a user who may not compact."""
     now = time.time()
-    if metrics and all(now - page.compacted < _AUTOMATIC_SECONDS for page in metrics.values()):
+    if metrics and all(now - page.compacted < _MAX_COMPACTION_AGE for page in metrics.values()):
         return Finding("former values", Level.OK, "etcd compacts them automatically")
     message = (
-        f"etcd keeps them until it is full, unless it compacts them automatically: {ONLY_ROOT}"
+        f"etcd keeps them until it is full, unless it compacts them automatically: {ROOT_REQUIRED}"
     )
-    return Finding("former values", Level.NOTE, message, AUTOMATIC)
+    return Finding("former values", Level.NOTE, message, AUTO_COMPACTION_HINT)
 
 
-def _durability(
-    members: Sequence[MemberStatus], metrics: Mapping[str, Metrics], unsynced: Collection[str]
+def _check_durability(
+    members: Sequence[EtcdMemberStatus],
+    metrics: Mapping[str, EtcdMetrics],
+    unsynced: Collection[str],
 ) -> Finding:
     if unsynced:
         message = f"{', '.join(unsynced)} acknowledges a decision before it is on disk"
-        return must("durability", message, "start every member without --unsafe-no-fsync")
+        return must_change("durability", message, "start every member without --unsafe-no-fsync")
     if len(metrics) < sum(not member.failure for member in members):
         return Finding(
             "durability",
@@ -164,30 +180,30 @@ def _durability(
     return Finding("durability", Level.OK, "every member syncs to its disk before it answers")
 
 
-def _clocks(metrics: Mapping[str, Metrics]) -> Iterator[Finding]:
+def _check_clocks(metrics: Mapping[str, EtcdMetrics]) -> Iterator[Finding]:
     """Report clock skew. No decision depends on clocks, but new ids must not fall behind."""
-    skew = max((page.ahead for page in metrics.values()), key=abs, default=0.0)
-    if abs(skew) > CLOCK_SECONDS_MOST:
+    skew = max((page.clock_offset for page in metrics.values()), key=abs, default=0.0)
+    if abs(skew) > MAX_CLOCK_SKEW:
         message = f"this machine's clock and those of etcd are {abs(skew):.0f} s apart"
         fix = "synchronize the clocks of all machines with NTP"
         yield Finding("clocks", Level.NOTE, message, fix)
 
 
-async def _lazy(
-    etcd: Etcd,
-    location: EtcdPlace,
-    layout: Layout,
-    members: Sequence[MemberStatus],
-    before: Mapping[str, Metrics],
+async def _find_unsynced_members(
+    etcd: EtcdStore,
+    location: EtcdURL,
+    layout: Keyspace,
+    members: Sequence[EtcdMemberStatus],
+    before: Mapping[str, EtcdMetrics],
 ) -> list[str]:
     """Return the endpoints that apply a no-op write without syncing it to disk."""
     unused_key = f"{location.prefix}/quota".encode()
-    impossible = Compare(unused_key, Target.CREATED, Relation.LESS, 0)
-    step = Conditional((impossible,), (Delete(unused_key),))
+    impossible = Compare(unused_key, CompareTarget.CREATED, CompareOperator.LESS, 0)
+    step = KVTransaction((impossible,), (Delete(unused_key),))
     unsynced = list(before)
-    for _ in range(_LOOKS_MOST):  # a follower applies the write slightly later
+    for _ in range(_MAX_POLLS):  # a follower applies the write slightly later
         await etcd.perform(step)
-        after = await _pages(location, members)
+        after = await _read_all_metrics(location, members)
         unsynced = [
             endpoint
             for endpoint in unsynced
@@ -195,11 +211,13 @@ async def _lazy(
         ]
         if not unsynced:
             break
-        await asyncio.sleep(_PAUSE_SECONDS)
+        await asyncio.sleep(_POLL_INTERVAL)
     return unsynced
 
 
-async def _pages(location: EtcdPlace, members: Sequence[MemberStatus]) -> dict[str, Metrics]:
+async def _read_all_metrics(
+    location: EtcdURL, members: Sequence[EtcdMemberStatus]
+) -> dict[str, EtcdMetrics]:
     """Return the metrics of the reachable members, by endpoint."""
     endpoints = [member.endpoint for member in members if not member.failure]
     requests = (read_metrics(location, member) for member in endpoints)

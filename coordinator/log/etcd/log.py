@@ -3,43 +3,45 @@
 from __future__ import annotations
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.etcd import inspection
-from syncpoint.coordinator.log.etcd.compaction import Compaction
-from syncpoint.coordinator.log.etcd.opening import cluster_of, look
-from syncpoint.coordinator.log.shared.log import SharedLog
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.etcd.compaction import EtcdCompactor
+from syncpoint.coordinator.log.etcd.opening import first_reachable_member, read_cluster_status
+from syncpoint.coordinator.log.shared.log import KeyValueLog
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.stores.base import Origin
+from syncpoint.coordinator.stores.base import StoreIdentity
 
 
-class EtcdLog(SharedLog):
+class EtcdLog(KeyValueLog):
     """A decision log below a prefix in etcd."""
 
-    place: EtcdPlace
+    location: EtcdURL
 
-    def __init__(self, location: EtcdPlace) -> None:
+    def __init__(self, location: EtcdURL) -> None:
         super().__init__(location, location.prefix)
-        self._compaction: Compaction | None = None
+        self._compaction: EtcdCompactor | None = None
 
-    def _connect(self) -> Etcd:
-        return Etcd(self.place)
+    def _connect(self) -> EtcdStore:
+        return EtcdStore(self.location)
 
-    async def _look(self, client: Etcd) -> Origin:
-        self._compaction = Compaction(client, self.place.prefix)
-        return await look(client, self.place)
+    async def _read_origin(self, client: EtcdStore) -> StoreIdentity:
+        self._compaction = EtcdCompactor(client, self.location.prefix)
+        return await read_cluster_status(client, self.location)
 
-    async def _confirm_rollback(self, client: Etcd, before: Origin) -> Origin | None:
+    async def _confirm_rollback(
+        self, client: EtcdStore, before: StoreIdentity
+    ) -> StoreIdentity | None:
         # A member that is catching up looks restored too, but then another one is up to date.
         members = [member for member in await client.status() if not member.failure]
         if any(member.continues(before.cluster, before.surplus) for member in members):
             return None
-        return cluster_of(members, self.place)
+        return first_reachable_member(members, self.location)
 
     async def check(self, settings: Settings) -> LogCheck:
-        return await inspection.inspect(self.place, self._layout, settings)
+        return await inspection.check_log(self.location, self._layout, settings)
 
-    async def _make_room(self, store: Store) -> None:
+    async def _reclaim_space(self, store: LogStore) -> None:
         assert self._compaction is not None
         await self._compaction.compact(store)

@@ -6,35 +6,43 @@ import logging
 from collections.abc import Collection
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.etcd.status import MemberStatus
-from syncpoint.coordinator.log.etcd.versions import count_voters, known_flaws, versions_of
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
+from syncpoint.coordinator.log.etcd.versions import (
+    count_voters,
+    describe_known_bugs,
+    distinct_versions,
+)
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.log")
 
-UNSEEN = "it reports its status only to root, and its page /metrics cannot be read"
-SEEN_AGAIN = "upgrade it to 3.5.32, 3.6.12 or later, or let this machine reach that page"
+STATUS_HIDDEN = "it reports its status only to root, and its page /metrics cannot be read"
+STATUS_HIDDEN_HINT = "upgrade it to 3.5.32, 3.6.12 or later, or let this machine reach that page"
 
 
-async def look(etcd: Etcd, location: EtcdPlace) -> MemberStatus:
+async def read_cluster_status(etcd: EtcdStore, location: EtcdURL) -> EtcdMemberStatus:
     """Return the cluster's status and log any risks. Raises `LogUnavailable`."""
     members = await etcd.status()
-    cluster = cluster_of(members, location)
-    problem, fix = known_flaws(versions_of(members), await count_voters(etcd, members))
+    cluster = first_reachable_member(members, location)
+    problem, fix = describe_known_bugs(
+        distinct_versions(members), await count_voters(etcd, members)
+    )
     if problem:
         message = "the decision log %s may lose decisions: %s; %s"
         fields = {"place": str(location), "flaw": problem, "fix": fix}
         log_event(logger, logging.WARNING, "old-etcd", message, *fields.values(), **fields)
     if cluster.surplus is None:
         message = "the decision log %s may not notice that etcd was restored: %s; %s"
-        fields = {"place": str(location), "reason": UNSEEN, "fix": SEEN_AGAIN}
+        fields = {"place": str(location), "reason": STATUS_HIDDEN, "fix": STATUS_HIDDEN_HINT}
         log_event(logger, logging.WARNING, "hidden-etcd", message, *fields.values(), **fields)
     return cluster
 
 
-def cluster_of(members: Collection[MemberStatus], location: EtcdPlace) -> MemberStatus:
+def first_reachable_member(
+    members: Collection[EtcdMemberStatus], location: EtcdURL
+) -> EtcdMemberStatus:
     """Return the status of a reachable member. The client ensures that all are in one cluster."""
     for member in members:
         if not member.failure:

@@ -12,88 +12,92 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.log.findings import must
-from syncpoint.coordinator.log.shared.inspection import look_inside
-from syncpoint.coordinator.log.shared.layout import Layout
-from syncpoint.coordinator.log.shared.silent import AnyCluster
+from syncpoint.coordinator.log.findings import must_change
+from syncpoint.coordinator.log.shared.inspection import check_contents
+from syncpoint.coordinator.log.shared.layout import Keyspace
+from syncpoint.coordinator.log.shared.silent import UnknownOrigin
 from syncpoint.coordinator.participant import Finding, Level, LogCheck
-from syncpoint.coordinator.paxos.client import Paxos
-from syncpoint.coordinator.paxos.place import PaxosPlace
+from syncpoint.coordinator.paxos.client import PaxosStore
+from syncpoint.coordinator.paxos.place import PaxosURL
 from syncpoint.coordinator.paxos.staleness import position
-from syncpoint.coordinator.postgresql.client import find_table, state_of
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
+from syncpoint.coordinator.postgresql.client import query_server_state, table_exists
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
 
-_SECONDS = 5.0
-_OFF = (
+_TIMEOUT = 5.0
+_DISABLED_SETTINGS_SQL = (
     "SELECT name FROM pg_settings WHERE name IN ('fsync', 'full_page_writes') AND setting = 'off' "
     "ORDER BY name"
 )
 
 
-class Seen(msgspec.Struct, frozen=True):
+class AcceptorStatus(msgspec.Struct, frozen=True):
     """The version and settings of one database, or the reason why it is unreachable."""
 
-    place: PostgreSQLPlace
+    location: PostgresURL
     failure: str = ""
     version: int = 0
     has_tables: bool = False
-    off: Sequence[str] = ()
+    disabled_settings: Sequence[str] = ()
 
 
-async def inspect(location: PaxosPlace, layout: Layout, settings: Settings) -> LogCheck:
+async def check_log(location: PaxosURL, layout: Keyspace, settings: Settings) -> LogCheck:
     """Check the log without creating it."""
-    statuses = await asyncio.gather(*map(_look, location.databases))
-    findings = [finding for database in statuses for finding in _told(database)]
+    statuses = await asyncio.gather(*map(_query_database, location.databases))
+    findings = [finding for database in statuses for finding in _check_database(database)]
     if not any(database.has_tables for database in statuses):
-        return LogCheck(None, [*findings, _nothing(location, statuses)])
-    client = Paxos(location, makes_tables=False)
+        return LogCheck(None, [*findings, _report_missing_log(location, statuses)])
+    client = PaxosStore(location, creates_tables=False)
     try:
         await client.open()
-        log, contents = await look_inside(client, location, layout, settings, AnyCluster())
-        members = await _members(client)
+        log, contents = await check_contents(client, location, layout, settings, UnknownOrigin())
+        members = await _check_members(client)
     except (ConfigurationError, LogUnavailable) as error:
         fix = "bring back a majority of its databases"
-        return LogCheck(None, [*findings, must("place", one_line(error), fix)])
+        return LogCheck(None, [*findings, must_change("place", one_line(error), fix)])
     finally:
         await client.close()
     return LogCheck(log, [*findings, *members, *contents])
 
 
-async def _look(location: PostgreSQLPlace) -> Seen:
+async def _query_database(location: PostgresURL) -> AcceptorStatus:
     try:
-        session = await Session.open(location, _SECONDS)
+        session = await StoreSession.open(location, _TIMEOUT)
         try:
-            state = await state_of(session, location, _SECONDS)
-            (disabled,) = await session.ask(_OFF, _SECONDS)
-            has_tables = await find_table(session, location, _SECONDS, "acceptor")
+            state = await query_server_state(session, location, _TIMEOUT)
+            (disabled,) = await session.query(_DISABLED_SETTINGS_SQL, _TIMEOUT)
+            has_tables = await table_exists(session, location, _TIMEOUT, "acceptor")
         finally:
             session.close()
     except (ConfigurationError, LogUnavailable) as error:
-        return Seen(location, one_line(error))
-    return Seen(location, "", state.version // 10000, has_tables, [name for (name,) in disabled])
+        return AcceptorStatus(location, one_line(error))
+    return AcceptorStatus(
+        location, "", state.version // 10000, has_tables, [name for (name,) in disabled]
+    )
 
 
-def _told(status: Seen) -> Iterator[Finding]:
+def _check_database(status: AcceptorStatus) -> Iterator[Finding]:
     if status.failure:
         fix = "bring it back: the log stops when a majority of its databases is unreachable"
         yield Finding("database", Level.NOTE, status.failure, fix)
         return
-    if status.off:
-        disabled = " and ".join(status.off)
-        message = f"{status.place}: {disabled} is off: a power failure loses acknowledged decisions"
-        yield must("database", message, f"set {disabled} to on, and restart the server")
+    if status.disabled_settings:
+        disabled = " and ".join(status.disabled_settings)
+        message = (
+            f"{status.location}: {disabled} is off: a power failure loses acknowledged decisions"
+        )
+        yield must_change("database", message, f"set {disabled} to on, and restart the server")
         return
-    yield Finding("database", Level.OK, f"{status.place}: PostgreSQL {status.version}")
+    yield Finding("database", Level.OK, f"{status.location}: PostgreSQL {status.version}")
 
 
-def _nothing(location: PaxosPlace, statuses: Sequence[Seen]) -> Finding:
+def _report_missing_log(location: PaxosURL, statuses: Sequence[AcceptorStatus]) -> Finding:
     if any(database.failure for database in statuses):
         message = (
             f"{location} has no decision log yet, and creating one requires all databases to be "
             "reachable"
         )
-        return must(
+        return must_change(
             "log", message, "bring back the unreachable databases, or correct the log's URL"
         )
     return Finding(
@@ -101,14 +105,14 @@ def _nothing(location: PaxosPlace, statuses: Sequence[Seen]) -> Finding:
     )
 
 
-async def _members(client: Paxos) -> list[Finding]:
+async def _check_members(client: PaxosStore) -> list[Finding]:
     """Report how many members have every decision, and what is wrong with the others."""
-    view = await client.find()
+    view = await client.ensure_view()
     # Unlike `view.known`, this includes the last write, which no later write has confirmed.
     known = (
         client.proposer.states[view.primary].last if view.primary in client.proposer.states else 0
     )
-    states = await client.catch_up(known, _SECONDS)
+    states = await client.catch_up(known, _TIMEOUT)
     complete = {
         state.id
         for state in states.values()

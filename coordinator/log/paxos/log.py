@@ -4,33 +4,33 @@ from __future__ import annotations
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.paxos import inspection
-from syncpoint.coordinator.log.shared.silent import SilentLog
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.shared.silent import UnidentifiedStoreLog
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.paxos.client import Paxos
-from syncpoint.coordinator.paxos.place import PaxosPlace
-from syncpoint.coordinator.paxos.proposer import Trusting
-from syncpoint.coordinator.paxos.tables import make_tables
+from syncpoint.coordinator.paxos.client import PaxosStore
+from syncpoint.coordinator.paxos.place import PaxosURL
+from syncpoint.coordinator.paxos.proposer import RestoreProposer
+from syncpoint.coordinator.paxos.tables import create_tables
 
-CREATE_SECONDS = 10.0
+CREATE_TIMEOUT = 10.0
 PREFIX = "log"
 """Prefix of all keys in the tables, which hold a single log."""
 
 
-class PaxosLog(SilentLog):
+class PaxosLog(UnidentifiedStoreLog):
     """A decision log that is replicated by Paxos to the same schema in each database."""
 
-    place: PaxosPlace
+    location: PaxosURL
 
-    def __init__(self, location: PaxosPlace) -> None:
+    def __init__(self, location: PaxosURL) -> None:
         super().__init__(location, PREFIX)
 
-    def _connect(self) -> Paxos:
-        return Paxos(self.place)
+    def _connect(self) -> PaxosStore:
+        return PaxosStore(self.location)
 
     async def create(self, role: str = "") -> None:
         """Create missing tables, and make the databases in the URL the voting members."""
-        await make_tables(self.place, CREATE_SECONDS, role)
+        await create_tables(self.location, CREATE_TIMEOUT, role)
         client = self._connect()
         await client.open()
         try:
@@ -38,16 +38,16 @@ class PaxosLog(SilentLog):
         finally:
             await client.close()
 
-    async def restored(self) -> None:
+    async def mark_restored(self) -> None:
         """Handle a restore: let databases that no other can verify vote again with their data."""
-        client = Paxos(self.place, proposer=Trusting)
+        client = PaxosStore(self.location, proposer=RestoreProposer)
         await client.open()
         await client.close()
-        await super().restored()
+        await super().mark_restored()
 
-    async def _make_room(self, store: Store) -> None:
-        assert isinstance(self._keys, Paxos)
-        await self._keys.trim()
+    async def _reclaim_space(self, store: LogStore) -> None:
+        assert isinstance(self._client, PaxosStore)
+        await self._client.trim()
 
     async def check(self, settings: Settings) -> LogCheck:
-        return await inspection.inspect(self.place, self._layout, settings)
+        return await inspection.check_log(self.location, self._layout, settings)

@@ -11,20 +11,20 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.log.findings import must
-from syncpoint.coordinator.log.shared.inspection import look_inside
-from syncpoint.coordinator.log.shared.layout import Layout
+from syncpoint.coordinator.log.findings import must_change
+from syncpoint.coordinator.log.shared.inspection import check_contents
+from syncpoint.coordinator.log.shared.layout import Keyspace
 from syncpoint.coordinator.model import LogId
 from syncpoint.coordinator.participant import Finding, Level, LogCheck
-from syncpoint.coordinator.postgresql.client import PostgreSQL, find_table, state_of
-from syncpoint.coordinator.postgresql.place import LOSSLESS, PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
+from syncpoint.coordinator.postgresql.client import PostgresStore, query_server_state, table_exists
+from syncpoint.coordinator.postgresql.place import LOSSLESS, PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
 
-_SECONDS = 5.0
+_TIMEOUT = 5.0
 _MEGABYTE = 1 << 20
 
 
-class _Seen(msgspec.Struct, array_like=True):
+class _LogServerStatus(msgspec.Struct, array_like=True):
     fsync: str
     full_page_writes: str
     synchronous_standbys: str
@@ -34,7 +34,7 @@ class _Seen(msgspec.Struct, array_like=True):
     may_create: bool
 
 
-_LOOK = """
+_STATUS_SQL = """
 SELECT current_setting('fsync'), current_setting('full_page_writes'),
        current_setting('synchronous_standby_names'),
        (SELECT count(*) FROM pg_stat_replication),
@@ -44,55 +44,57 @@ SELECT current_setting('fsync'), current_setting('full_page_writes'),
 """
 
 
-async def inspect(location: PostgreSQLPlace, layout: Layout, settings: Settings) -> LogCheck:
+async def check_log(location: PostgresURL, layout: Keyspace, settings: Settings) -> LogCheck:
     """Check the log without opening or creating it."""
     try:
-        session = await Session.open(location, _SECONDS)
+        session = await StoreSession.open(location, _TIMEOUT)
         try:
-            state = await state_of(session, location, _SECONDS)
-            ((row,),) = await session.ask(_LOOK.format(schema=location.schema), _SECONDS)
-            has_table = await find_table(session, location, _SECONDS)
+            state = await query_server_state(session, location, _TIMEOUT)
+            ((row,),) = await session.query(_STATUS_SQL.format(schema=location.schema), _TIMEOUT)
+            has_table = await table_exists(session, location, _TIMEOUT)
         finally:
             session.close()
-        status = msgspec.convert(row, _Seen)
-        log, contents = None, [_missing(location, status)]
+        status = msgspec.convert(row, _LogServerStatus)
+        log, contents = None, [_report_missing_log(location, status)]
         if has_table and status.may_write:
-            log, contents = await _inside(location, layout, settings)
+            log, contents = await _check_table_contents(location, layout, settings)
     except (ConfigurationError, LogUnavailable) as error:
         fix = "fix that, or use another location in the log's URL"
-        return LogCheck(None, [must("place", one_line(error), fix)])
+        return LogCheck(None, [must_change("place", one_line(error), fix)])
     version = f"{location}: PostgreSQL {state.version // 10000}"
     server = Finding("place", Level.OK, version)
-    findings = [server, *_durability(location, status), *_room(status), *contents]
+    findings = [server, *_check_durability(location, status), *_report_size(status), *contents]
     return LogCheck(log, findings, state.home if log else None)
 
 
-async def _inside(
-    location: PostgreSQLPlace, layout: Layout, settings: Settings
+async def _check_table_contents(
+    location: PostgresURL, layout: Keyspace, settings: Settings
 ) -> tuple[LogId | None, list[Finding]]:
-    client = PostgreSQL(location, lasting=False)  # must work while a standby is down
+    client = PostgresStore(location, durable=False)  # must work while a standby is down
     await client.open()
     try:
-        return await look_inside(client, location, layout, settings, client.state)
+        return await check_contents(client, location, layout, settings, client.state)
     finally:
         await client.close()
 
 
-def _missing(location: PostgreSQLPlace, status: _Seen) -> Finding:
+def _report_missing_log(location: PostgresURL, status: _LogServerStatus) -> Finding:
     grants = (
         "as a privileged role, run `syncpoint log create`, or the SQL that it prints with --sql"
     )
     if status.may_write is False:
-        return must("log", f"{location} has a decision log that this role may not use", grants)
+        return must_change(
+            "log", f"{location} has a decision log that this role may not use", grants
+        )
     if not status.may_create:
         message = f"{location} has no decision log yet, and this role may not create one"
-        return must("log", message, grants)
+        return must_change("log", message, grants)
     return Finding(
         "log", Level.OK, f"{location} is empty: the first process that opens it creates the log"
     )
 
 
-def _durability(location: PostgreSQLPlace, status: _Seen) -> Iterator[Finding]:
+def _check_durability(location: PostgresURL, status: _LogServerStatus) -> Iterator[Finding]:
     disabled = [
         name
         for name, value in (("fsync", status.fsync), ("full_page_writes", status.full_page_writes))
@@ -100,7 +102,7 @@ def _durability(location: PostgreSQLPlace, status: _Seen) -> Iterator[Finding]:
     ]
     if disabled:
         message = f"{' and '.join(disabled)} is off: a power failure loses acknowledged decisions"
-        yield must(
+        yield must_change(
             "durability", message, f"set {' and '.join(disabled)} to on, and restart the server"
         )
     if location.lossless and not status.synchronous_standbys:
@@ -108,7 +110,7 @@ def _durability(location: PostgreSQLPlace, status: _Seen) -> Iterator[Finding]:
             f"the log's URL says failover={LOSSLESS}, and synchronous_standby_names is empty: a "
             "promoted standby may lack decisions, and that would not be detected"
         )
-        yield must("standbys", message, "name the standbys there, or take the option out")
+        yield must_change("standbys", message, "name the standbys there, or take the option out")
     elif status.standbys and not status.synchronous_standbys:
         message = "its standbys are asynchronous: a promotion loses the latest decisions"
         fix = "name them in synchronous_standby_names"
@@ -117,6 +119,6 @@ def _durability(location: PostgreSQLPlace, status: _Seen) -> Iterator[Finding]:
         yield Finding("durability", Level.OK, "a decision is on disk before it is acknowledged")
 
 
-def _room(status: _Seen) -> Iterator[Finding]:
+def _report_size(status: _LogServerStatus) -> Iterator[Finding]:
     if status.size is not None:
         yield Finding("space", Level.OK, f"its table takes {status.size / _MEGABYTE:.1f} MB")

@@ -8,39 +8,39 @@ from __future__ import annotations
 from functools import partial
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import Answer, LogIdentity, Proposal
+from syncpoint.coordinator.log.base import LogIdentity, Proposal, ProposalResult
 from syncpoint.coordinator.log.postgresql import inspection
 from syncpoint.coordinator.log.postgresql.timelines import accept_timeline, find_restore
-from syncpoint.coordinator.log.rows import insertion, key_of
-from syncpoint.coordinator.log.shared.log import SharedLog
-from syncpoint.coordinator.log.shared.proposing import refusal, step_of
-from syncpoint.coordinator.model import Home, TransactionId, Write
+from syncpoint.coordinator.log.rows import encode_proposal, pack_id
+from syncpoint.coordinator.log.shared.log import KeyValueLog
+from syncpoint.coordinator.log.shared.proposing import build_proposal_step, explain_rejection
+from syncpoint.coordinator.model import DecisionSQLBuilder, LogLocation, TransactionId
 from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.postgresql.client import PostgreSQL
+from syncpoint.coordinator.postgresql.client import PostgresStore
 from syncpoint.coordinator.postgresql.continuity import RecordKeys, ServerState
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
-from syncpoint.coordinator.stores.base import Origin, StoreRolledBack
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
+from syncpoint.coordinator.stores.base import StoreIdentity, StoreRolledBack
 from syncpoint.coordinator.stores.operations import Put
 
 PREFIX = "log"
 """Prefix of all keys in the table, which holds a single log."""
 
 
-class PostgreSQLLog(SharedLog):
+class PostgreSQLLog(KeyValueLog):
     """A decision log in a dedicated schema of a PostgreSQL database."""
 
-    place: PostgreSQLPlace
+    location: PostgresURL
 
-    def __init__(self, location: PostgreSQLPlace) -> None:
+    def __init__(self, location: PostgresURL) -> None:
         super().__init__(location, PREFIX)
         self._timeline = 0
         """The timeline that was last checked for signs of a restore."""
 
     async def open(self) -> LogIdentity:
         identity = await super().open()
-        client = self._keys
-        assert isinstance(client, PostgreSQL)
+        client = self._client
+        assert isinstance(client, PostgresStore)
         client.continuity.on_restore = self._on_restore
         try:
             await self._check_timeline()
@@ -54,10 +54,12 @@ class PostgreSQLLog(SharedLog):
         return identity
 
     def _on_restore(self, server: ServerState, reason: str) -> None:
-        cause = f"{self.place} was promoted, restored or went back to an older copy: {reason}"
+        cause = f"{self.location} was promoted, restored or went back to an older copy: {reason}"
         self._guard.notice(StoreRolledBack(cause, server))
 
-    async def _confirm_rollback(self, client: PostgreSQL, before: Origin) -> Origin | None:
+    async def _confirm_rollback(
+        self, client: PostgresStore, before: StoreIdentity
+    ) -> StoreIdentity | None:
         # A pooler may have switched back to the server that has everything.
         is_same = (client.state.cluster, client.state.timeline) == (before.cluster, before.surplus)
         return client.state if is_same else None
@@ -67,56 +69,58 @@ class PostgreSQLLog(SharedLog):
         await self._check_timeline()
 
     async def _check_timeline(self) -> None:
-        store, client = self._ready(), self._keys
-        assert isinstance(client, PostgreSQL)
+        store, client = self._require_open(), self._client
+        assert isinstance(client, PostgresStore)
         timeline = client.state.timeline
-        if self.place.lossless and timeline != self._timeline:
-            await accept_timeline(store, self.place, timeline)
+        if self.location.lossless and timeline != self._timeline:
+            await accept_timeline(store, self.location, timeline)
             self._timeline = timeline
 
-    async def _find_restore(self, session: Session, server: ServerState, seconds: float) -> str:
-        if not self.place.lossless:  # every new timeline is rejected
+    async def _find_restore(
+        self, session: StoreSession, server: ServerState, seconds: float
+    ) -> str:
+        if not self.location.lossless:  # every new timeline is rejected
             return ""
-        return await find_restore(session, self.place, self._layout, server.timeline, seconds)
+        return await find_restore(session, self.location, self._layout, server.timeline, seconds)
 
-    def _connect(self) -> PostgreSQL:
+    def _connect(self) -> PostgresStore:
         records = RecordKeys(self._layout.records.start, self._layout.horizon)
-        return PostgreSQL(self.place, records=records, find_restore=self._find_restore)
+        return PostgresStore(self.location, records=records, find_restore=self._find_restore)
 
-    def connect_heartbeats(self) -> PostgreSQL:
+    def connect_heartbeats(self) -> PostgresStore:
         """Return a new client for non-durable writes that rejects the servers this log rejects."""
-        continuity = self._keys.continuity if isinstance(self._keys, PostgreSQL) else None
-        return PostgreSQL(
-            self.place, lasting=False, continuity=continuity, find_restore=self._find_restore
+        continuity = self._client.continuity if isinstance(self._client, PostgresStore) else None
+        return PostgresStore(
+            self.location, durable=False, continuity=continuity, find_restore=self._find_restore
         )
 
-    async def _look(self, client: PostgreSQL) -> Origin:
+    async def _read_origin(self, client: PostgresStore) -> StoreIdentity:
         return client.state
 
     # `ColocatedLog`: decisions that a participant's transaction in this database records itself.
 
     @property
-    def home(self) -> Home | None:
-        client = self._keys
-        return client.continuity.home if isinstance(client, PostgreSQL) else None
+    def home(self) -> LogLocation | None:
+        client = self._client
+        return client.continuity.home if isinstance(client, PostgresStore) else None
 
-    def written(self, proposal: Proposal) -> Write:
-        store, client = self._ready(), self._keys
-        assert isinstance(client, PostgreSQL)
-        encoded = insertion(proposal, store.identity.id)
-        step = step_of(encoded, store.layout)
-        compares = (*store.guards(encoded.id), *step.compares)
+    def build_write(self, proposal: Proposal) -> DecisionSQLBuilder:
+        store, client = self._require_open(), self._client
+        assert isinstance(client, PostgresStore)
+        encoded = encode_proposal(proposal, store.identity.id)
+        step = build_proposal_step(encoded, store.layout)
+        compares = (*store.record_guards(encoded.id), *step.compares)
         puts = [operation for operation in step.then if isinstance(operation, Put)]
-        return partial(client.statements.write, compares, puts, alone=encoded.takes_keys)
+        return partial(client.statements.write, compares, puts, exclusive=encoded.involves_keys)
 
-    async def refusal(self, proposal: Proposal) -> Answer | None:
-        store = self._ready()
+    async def explain_rejection(self, proposal: Proposal) -> ProposalResult | None:
+        store = self._require_open()
         await store.write()  # raises if the log was replaced
-        return await refusal(store, insertion(proposal, store.identity.id))
+        return await explain_rejection(store, encode_proposal(proposal, store.identity.id))
 
-    def note_carried(self, transaction: TransactionId) -> None:
-        if isinstance(self._keys, PostgreSQL):
-            self._keys.continuity.note_records((self._layout.records.key(key_of(transaction)),))
+    def note_colocated_commit(self, transaction: TransactionId) -> None:
+        if isinstance(self._client, PostgresStore):
+            self._client.continuity.note_records((self._layout.records.key(pack_id(transaction)),))
 
     async def check(self, settings: Settings) -> LogCheck:
-        return await inspection.inspect(self.place, self._layout, settings)
+        return await inspection.check_log(self.location, self._layout, settings)

@@ -18,17 +18,17 @@ from syncpoint.coordinator.log.incidents import (
     timeline_key,
 )
 from syncpoint.coordinator.log.shared import json_values
-from syncpoint.coordinator.log.shared.layout import Layout
+from syncpoint.coordinator.log.shared.layout import Keyspace
 from syncpoint.coordinator.log.shared.opening import read_label
-from syncpoint.coordinator.log.shared.store import Store
-from syncpoint.coordinator.postgresql.client import snapshot_of
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
-from syncpoint.coordinator.postgresql.statements import look
+from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.postgresql.client import build_snapshot
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
+from syncpoint.coordinator.postgresql.statements import select_keys
 from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.stores.base import ANSWER_SECONDS, StoreRolledBack
-from syncpoint.coordinator.stores.operations import Conditional, Get
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.stores.base import REQUEST_SECONDS, StoreRolledBack
+from syncpoint.coordinator.stores.operations import Get, KVTransaction
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -47,7 +47,7 @@ _HAS_STREAMED = "SELECT pg_last_wal_receive_lsn() IS NOT NULL"
 _HISTORY = "SELECT pg_read_file('pg_wal/{:08X}.history', 0, 1000000, true)"
 
 
-async def accept_timeline(store: Store, location: PostgreSQLPlace, timeline: int) -> None:
+async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int) -> None:
     """Store the server's timeline, with a promotion incident if it is new.
 
     Raises:
@@ -57,15 +57,17 @@ async def accept_timeline(store: Store, location: PostgreSQLPlace, timeline: int
     key = timeline_key(DECISION_LOG)
     stored = (await json_values.remembered(store)).get(key)
     known = decode_timeline(stored).number
-    (label,) = await store.read_ones(store.layout.identity)
+    (label,) = await store.read_keys(store.layout.identity)
     if known == timeline or label is None:
         return
     previous = max(known, read_label(label, location).surplus)
     promotion = None
     if previous < timeline:
         change = f"from timeline {previous} to {timeline}"
-        with closing(await Session.open(location, ANSWER_SECONDS)) as session:
-            evidence = await find_restore(session, location, store.layout, timeline, ANSWER_SECONDS)
+        with closing(await StoreSession.open(location, REQUEST_SECONDS)) as session:
+            evidence = await find_restore(
+                session, location, store.layout, timeline, REQUEST_SECONDS
+            )
         if evidence:
             raise StoreRolledBack(f"{location} was restored from a backup, {change} ({evidence})")
         evidence = (
@@ -89,23 +91,23 @@ async def accept_timeline(store: Store, location: PostgreSQLPlace, timeline: int
 
 
 async def find_restore(
-    session: Session, location: PostgreSQLPlace, layout: Layout, timeline: int, seconds: float
+    session: StoreSession, location: PostgresURL, layout: Keyspace, timeline: int, seconds: float
 ) -> str:
     """Return evidence of a restore since the timeline stored in the log, or an empty string."""
-    key = layout.pasts.key(timeline_key(DECISION_LOG).encode())
-    keys = touched(Conditional(then=(Get(key), Get(layout.identity))))
-    (rows,) = await session.ask(look(f"{location.schema}.log", keys), seconds)
-    pairs = snapshot_of(keys, rows).pairs
+    key = layout.metadata.key(timeline_key(DECISION_LOG).encode())
+    keys = collect_access_set(KVTransaction(then=(Get(key), Get(layout.identity))))
+    (rows,) = await session.query(select_keys(f"{location.schema}.log", keys), seconds)
+    pairs = build_snapshot(keys, rows).pairs
     stored, label = pairs.get(key), pairs.get(layout.identity)
     known = decode_timeline(stored.value.decode(errors="replace") if stored else None).number
     if label is None or (previous := max(known, read_label(label, location).surplus)) >= timeline:
         return ""
-    ((row,),) = await session.ask(_RECOVERY, seconds)
+    ((row,),) = await session.query(_RECOVERY, seconds)
     target, has_restore_command, may_check_streaming, may_read_history = row
     if target:
         return str(target)
     if may_read_history:
-        (((history,),),) = await session.ask(_HISTORY.format(timeline), seconds)
+        (((history,),),) = await session.query(_HISTORY.format(timeline), seconds)
         if reason := find_recovery_target(history or "", previous):
             return f"recovery stopped: {reason}"
     # A restart erases the sign of streaming. Earlier releases did not store the timeline, so their
@@ -114,7 +116,7 @@ async def find_restore(
         return ""
     if not may_check_streaming:
         return "it has a restore_command, and this role may not call pg_last_wal_receive_lsn()"
-    (((has_streamed,),),) = await session.ask(_HAS_STREAMED, seconds)
+    (((has_streamed,),),) = await session.query(_HAS_STREAMED, seconds)
     return "" if has_streamed else "it has a restore_command and has not streamed from a primary"
 
 

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections import deque
 
-from syncpoint.coordinator.log.shared.layout import Range
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.shared.layout import KeyRange
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.stores.operations import Get
 
 READ_AHEAD = 2_000
 
 
-class Backlog:
+class PurgeBacklog:
     """The expired keys of an index by time, listed once for many batches.
 
     Another process may delete them meanwhile, so each deletion must compare its key.
     """
 
-    def __init__(self, store: Store, index: Range) -> None:
+    def __init__(self, store: LogStore, index: KeyRange) -> None:
         self._store = store
         self._index = index
         self._keys: deque[bytes] = deque()

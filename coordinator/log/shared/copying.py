@@ -14,120 +14,134 @@ from typing import Protocol
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.base import PAGE, LogIdentity
-from syncpoint.coordinator.log.shared.layout import Layout, is_absent, is_unchanged
-from syncpoint.coordinator.log.shared.opening import FORMAT, MOVED, Label, labelled, read_label
+from syncpoint.coordinator.log.base import PAGE_SIZE, LogIdentity
+from syncpoint.coordinator.log.shared.layout import Keyspace, is_absent, is_unchanged
+from syncpoint.coordinator.log.shared.opening import (
+    FORMAT,
+    MOVED_FORMAT,
+    LogLabel,
+    read_label,
+    stamp_label,
+)
 from syncpoint.coordinator.model import LogId
-from syncpoint.coordinator.stores.base import KeyStore, Origin
+from syncpoint.coordinator.stores.base import KeyValueStore, StoreIdentity
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
     Get,
-    Pair,
+    KeyValue,
+    KVTransaction,
     Put,
-    Relation,
-    Target,
 )
 
-Progress = Callable[[int], None]
+KeyCopyProgress = Callable[[int], None]
 """Callback that receives the number of keys copied so far."""
-Keys = AsyncIterator[tuple[bytes, bytes]] | Iterable[tuple[bytes, bytes]]
+KeyValuePairs = AsyncIterator[tuple[bytes, bytes]] | Iterable[tuple[bytes, bytes]]
 
 
-class Filling:
+class KeyValueImporter:
     """Writer of a new log into a key-value store."""
 
-    def __init__(self, client: KeyStore, location: object, layout: Layout, origin: Origin) -> None:
-        self._keys = client
-        self._place = location
+    def __init__(
+        self, client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+    ) -> None:
+        self._client = client
+        self._location = location
         self._layout = layout
         self._origin = origin
         self._marker = layout.everything.start + b"copying"
-        self._part: list[Put] = []
+        self._batch: list[Put] = []
         self._bytes = 0
         self.count = 0
 
     async def begin(self, log: LogId) -> None:
         """Reserve the location, which must be empty or hold an interrupted copy of the same log."""
         everything = self._layout.everything
-        is_empty = Compare(everything.start, Target.CREATED, Relation.EQUAL, 0, everything.end)
+        is_empty = Compare(
+            everything.start, CompareTarget.CREATED, CompareOperator.EQUAL, 0, everything.end
+        )
         mark = Put(self._marker, log.encode())
-        is_same_log = Compare(self._marker, Target.VALUE, Relation.EQUAL, log.encode())
-        resume = Conditional((is_same_log, is_absent(self._layout.identity)), (mark,))
-        first = await self._keys.perform(Conditional((is_empty,), (mark,)))
-        if not first.succeeded and not (await self._keys.perform(resume)).succeeded:
+        is_same_log = Compare(
+            self._marker, CompareTarget.VALUE, CompareOperator.EQUAL, log.encode()
+        )
+        resume = KVTransaction((is_same_log, is_absent(self._layout.identity)), (mark,))
+        first = await self._client.perform(KVTransaction((is_empty,), (mark,)))
+        if not first.succeeded and not (await self._client.perform(resume)).succeeded:
             raise ConfigurationError(
-                f"{self._place} holds a log, or unrelated keys: use an empty location"
+                f"{self._location} holds a log, or unrelated keys: use an empty location"
             )
 
     async def add(self, key: bytes, value: bytes) -> None:
-        self._part.append(Put(key, value))
+        self._batch.append(Put(key, value))
         self._bytes += len(key) + len(value)
-        limits = self._keys.limits
-        if len(self._part) >= limits.operations // 2 or self._bytes > limits.bytes // 2:
-            await self._write()
+        limits = self._client.limits
+        if len(self._batch) >= limits.operations // 2 or self._bytes > limits.bytes // 2:
+            await self._flush()
 
-    async def _write(self) -> None:
-        batch, self._part, self._bytes = self._part, [], 0
+    async def _flush(self) -> None:
+        batch, self._batch, self._bytes = self._batch, [], 0
         if batch:
-            await self._keys.perform(Conditional(then=tuple(batch)), adds=True)
+            await self._client.perform(KVTransaction(then=tuple(batch)), adds=True)
             self.count += len(batch)
 
     async def end(self, identity: LogIdentity, horizon: bytes) -> None:
         """Write the horizon and the identity, which makes the copy a valid log."""
-        await self._write()
-        new = Label("decision log", FORMAT, identity.id)
-        label = labelled(new, self._origin, identity.created_ms)
+        await self._flush()
+        new = LogLabel("decision log", FORMAT, identity.id)
+        label = stamp_label(new, self._origin, identity.created_ms)
         changes = (
             Put(self._layout.horizon, horizon),
             Put(self._layout.identity, msgspec.json.encode(label)),
             Delete(self._marker),
         )
-        await self._keys.perform(Conditional(then=changes))
+        await self._client.perform(KVTransaction(then=changes))
 
 
-class Original:
+class KeyValueExporter:
     """Reader of a key-value log that is being copied elsewhere."""
 
-    def __init__(self, client: KeyStore, location: object, layout: Layout) -> None:
-        self._keys = client
-        self._place = location
+    def __init__(self, client: KeyValueStore, location: object, layout: Keyspace) -> None:
+        self._client = client
+        self._location = location
         self._layout = layout
-        self._found: Pair | None = None
+        self._label_pair: KeyValue | None = None
 
     async def fence(self) -> tuple[LogIdentity, bytes]:
         """Block all further writes, and return the log's identity and horizon. Idempotent."""
-        pairs = (await self._keys.get(Get(self._layout.identity))).pairs
+        pairs = (await self._client.get(Get(self._layout.identity))).pairs
         if not pairs:
-            raise ConfigurationError(f"there is no log at {self._place}: name the one to copy")
-        self._found = pairs[0]
-        label = msgspec.json.decode(pairs[0].value, type=Label)
-        if label.format != MOVED:
-            label = read_label(pairs[0], self._place)
-            await self._mark(pairs[0], msgspec.structs.replace(label, format=MOVED))
-        horizon = (await self._keys.get(Get(self._layout.horizon))).pairs[0].value
+            raise ConfigurationError(f"there is no log at {self._location}: name the one to copy")
+        self._label_pair = pairs[0]
+        label = msgspec.json.decode(pairs[0].value, type=LogLabel)
+        if label.format != MOVED_FORMAT:
+            label = read_label(pairs[0], self._location)
+            await self._write_label(pairs[0], msgspec.structs.replace(label, format=MOVED_FORMAT))
+        horizon = (await self._client.get(Get(self._layout.horizon))).pairs[0].value
         return LogIdentity(LogId(label.id), label.created_ms), horizon
 
     async def release(self) -> None:
         """Remove the fence after a failed copy."""
-        (marked,) = (await self._keys.get(Get(self._layout.identity))).pairs
-        label = msgspec.json.decode(marked.value, type=Label)
-        await self._mark(marked, msgspec.structs.replace(label, format=FORMAT))
+        (marked,) = (await self._client.get(Get(self._layout.identity))).pairs
+        label = msgspec.json.decode(marked.value, type=LogLabel)
+        await self._write_label(marked, msgspec.structs.replace(label, format=FORMAT))
 
-    async def _mark(self, pair: Pair, label: Label) -> None:
-        step = Conditional(
+    async def _write_label(self, pair: KeyValue, label: LogLabel) -> None:
+        step = KVTransaction(
             (is_unchanged(pair.key, pair),), (Put(pair.key, msgspec.json.encode(label)),)
         )
-        if not (await self._keys.perform(step)).succeeded:
-            raise ConfigurationError(f"{self._place} was modified concurrently: try again")
+        if not (await self._client.perform(step)).succeeded:
+            raise ConfigurationError(f"{self._location} was modified concurrently: try again")
 
-    async def keys_for(self, layout: Layout) -> AsyncIterator[tuple[bytes, bytes]]:
+    async def iter_keys(self, layout: Keyspace) -> AsyncIterator[tuple[bytes, bytes]]:
         """Yield all keys, mapped to `layout`, except the identity, horizon and transient keys."""
-        for source_range, target_range in zip(self._layout.kept, layout.kept, strict=True):
+        for source_range, target_range in zip(
+            self._layout.copied_ranges, layout.copied_ranges, strict=True
+        ):
             start = source_range.start
             while True:
-                page = await self._keys.get(Get(start, source_range.end, PAGE // 10))
+                page = await self._client.get(Get(start, source_range.end, PAGE_SIZE // 10))
                 for pair in page.pairs:
                     yield target_range.key(source_range.name(pair.key)), pair.value
                 if not page.more:
@@ -135,7 +149,7 @@ class Original:
                 start = page.pairs[-1].key + b"\0"
 
 
-class NewLog(Protocol):
+class LogImporter(Protocol):
     """Interface for writing a new log from keys and values; see `KeyValueImporter`."""
 
     count: int
@@ -147,17 +161,17 @@ class NewLog(Protocol):
     async def end(self, identity: LogIdentity, horizon: bytes) -> None: ...
 
 
-async def fill(
-    importer: NewLog,
+async def import_log(
+    importer: LogImporter,
     start: tuple[LogIdentity, bytes],
-    keys: Keys,
-    progress: Progress,
+    keys: KeyValuePairs,
+    progress: KeyCopyProgress,
 ) -> int:
     """Copy all keys into a new log, and return how many were copied."""
     identity, horizon = start
     await importer.begin(identity.id)
     reported_at = time.monotonic()
-    async for key, value in keys if isinstance(keys, AsyncIterator) else _one_by_one(keys):
+    async for key, value in keys if isinstance(keys, AsyncIterator) else _iterate_async(keys):
         await importer.add(key, value)
         if time.monotonic() - reported_at > 0.2:
             reported_at = time.monotonic()
@@ -166,6 +180,6 @@ async def fill(
     return importer.count
 
 
-async def _one_by_one(keys: Iterable[tuple[bytes, bytes]]) -> AsyncIterator[tuple[bytes, bytes]]:
+async def _iterate_async(keys: Iterable[tuple[bytes, bytes]]) -> AsyncIterator[tuple[bytes, bytes]]:
     for pair in keys:
         yield pair

@@ -14,11 +14,11 @@ import msgspec
 
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.shared.layout import is_unchanged
-from syncpoint.coordinator.log.shared.store import Store
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 
-SEGMENT = 2_000
-PAGE = 1_000
+SEGMENT_SIZE = 2_000
+COUNT_PAGE_SIZE = 1_000
 """Ids counted in one read. Ids that an earlier release left are counted at one page per call."""
 
 
@@ -31,7 +31,7 @@ _EMPTY = msgspec.msgpack.encode([])
 _decoder = msgspec.msgpack.Decoder(list[_Segment])
 
 
-async def count_surplus(store: Store, maximum: int, *, added: int, expired: bytes) -> int:
+async def count_surplus(store: LogStore, maximum: int, *, added: int, expired: bytes) -> int:
     """Return by how many the kept ids are known to exceed `maximum`.
 
     Args:
@@ -40,12 +40,12 @@ async def count_surplus(store: Store, maximum: int, *, added: int, expired: byte
         added: At most this many ids were added by this process since its last call.
         expired: The key of the index below which ids are deleted by age.
     """
-    key, index = store.layout.id_count, store.layout.forgotten_by_age
-    (stored,) = await store.read_ones(key)
+    key, index = store.layout.id_count, store.layout.tombstones_by_age
+    (stored,) = await store.read_keys(key)
     segments: list[_Segment] = []
     with suppress(msgspec.DecodeError):  # a damaged count is rebuilt
         segments = _decoder.decode(stored.value) if stored else []
-    await _count_new_ids(store, segments, 1 + added // PAGE)
+    await _count_new_ids(store, segments, 1 + added // COUNT_PAGE_SIZE)
     while segments:
         end = index.key(segments[0].last + b"\0")
         if end > expired and sum(segment.size for segment in segments) <= maximum:
@@ -58,22 +58,22 @@ async def count_surplus(store: Store, maximum: int, *, added: int, expired: byte
     value = msgspec.msgpack.encode(segments)
     if value != (stored.value if stored else _EMPTY):
         with suppress(LogFull):  # the next call counts them again
-            await store.write(Conditional((is_unchanged(key, stored),), (Put(key, value),)))
+            await store.write(KVTransaction((is_unchanged(key, stored),), (Put(key, value),)))
     return max(sum(segment.size for segment in segments) - maximum, 0)
 
 
-async def _count_new_ids(store: Store, segments: list[_Segment], pages: int) -> None:
-    index = store.layout.forgotten_by_age
+async def _count_new_ids(store: LogStore, segments: list[_Segment], pages: int) -> None:
+    index = store.layout.tombstones_by_age
     # An id from a clock that was ahead must not hide those that are added before it.
     end = index.key((time.time_ns() // 1_000_000).to_bytes(8, "big"))
     for _ in range(pages):
         start = index.key(segments[-1].last + b"\0") if segments else index.start
         if start >= end:
             return
-        (page,) = await store.read(Get(start, end, PAGE, keys_only=True))
+        (page,) = await store.read(Get(start, end, COUNT_PAGE_SIZE, keys_only=True))
         if page.pairs:
             size = len(page.pairs)
-            if segments and segments[-1].size + size <= SEGMENT:
+            if segments and segments[-1].size + size <= SEGMENT_SIZE:
                 size += segments.pop().size
             segments.append(_Segment(index.name(page.pairs[-1].key), size))
         if not page.more:

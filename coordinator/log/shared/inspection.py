@@ -5,47 +5,51 @@ from __future__ import annotations
 import time
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import PAGE, Incident, Resource, Word
+from syncpoint.coordinator.log.base import PAGE_SIZE, Incident, RegisteredResource, Word
 from syncpoint.coordinator.log.codec import pack_transaction, unpack_transaction
-from syncpoint.coordinator.log.findings import must, of_clock, of_unfinished
+from syncpoint.coordinator.log.findings import check_clock, check_unfinished, must_change
 from syncpoint.coordinator.log.incidents import pending_promotions
-from syncpoint.coordinator.log.shared.json_values import Kind, decoded, is_readable
-from syncpoint.coordinator.log.shared.layout import Layout, Range, horizon_of, is_id
+from syncpoint.coordinator.log.shared.json_values import JsonValueType, decode_json, is_readable
+from syncpoint.coordinator.log.shared.layout import KeyRange, Keyspace, is_id, parse_horizon
 from syncpoint.coordinator.log.shared.opening import read_label
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.stores.base import KeyStore, Origin
-from syncpoint.coordinator.stores.operations import Conditional, Found, Get
+from syncpoint.coordinator.stores.base import KeyValueStore, StoreIdentity
+from syncpoint.coordinator.stores.operations import Get, GetResult, KVTransaction
 
-_NAMED_MOST = 10
+_MAX_LISTED = 10
 
 
-async def look_inside(
-    client: KeyStore, location: object, layout: Layout, settings: Settings, origin: Origin
+async def check_contents(
+    client: KeyValueStore,
+    location: object,
+    layout: Keyspace,
+    settings: Settings,
+    origin: StoreIdentity,
 ) -> tuple[LogId | None, list[Finding]]:
     """Return the log's id, or None if there is no log, and the findings about its contents."""
     gets = (
         Get(layout.identity),
         Get(layout.horizon),
-        Get(*layout.left, limit=1, keys_only=True),
+        Get(*layout.pending, limit=1, keys_only=True),
         Get(*layout.incidents),
-        Get(*layout.pasts),
+        Get(*layout.metadata),
         Get(*layout.everything, limit=1, keys_only=True),
     )
-    answers = (await client.perform(Conditional(then=gets))).answers
+    answers = (await client.perform(KVTransaction(then=gets))).results
     label, horizon, pending, stored, metadata_page, anything = (
-        e for e in answers if isinstance(e, Found)
+        e for e in answers if isinstance(e, GetResult)
     )
     if not label.pairs:
         if anything.pairs:
             example = anything.pairs[0].key.decode(errors="replace")
             message = f"{location} holds keys of something else, such as {example}"
-            return None, [must("log", message, "use another location in the log's URL")]
+            return None, [must_change("log", message, "use another location in the log's URL")]
         message = f"{location} is empty: the first process that opens it creates the log"
         return None, [Finding("log", Level.OK, message)]
     known = read_label(label.pairs[0], location)
     summary = Finding("log", Level.OK, f"decision log {known.id}, format {known.format}")
-    if not known.is_of(origin):
+    if not known.matches(origin):
         summary = Finding(
             "log",
             Level.NOTE,
@@ -53,37 +57,39 @@ async def look_inside(
             "after that backup",
             "end all processes that used it before; the first that opens it raises its horizon",
         )
-    incidents = [decoded(pair, Incident) for pair in stored.pairs if is_readable(pair, Incident)]
+    incidents = [
+        decode_json(pair, Incident) for pair in stored.pairs if is_readable(pair, Incident)
+    ]
     metadata = {
-        layout.pasts.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
+        layout.metadata.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
         for pair in metadata_page.pairs
     }
     incidents += pending_promotions(metadata)
     # Foreign keys sort after all ids.
-    ids = [layout.left.name(pair.key) for pair in pending.pairs]
+    ids = [layout.pending.name(pair.key) for pair in pending.pairs]
     oldest = unpack_transaction(ids[0]) if ids and is_id(ids[0]) else None
     return LogId(known.id), [
         summary,
-        *await _not_ours(client, layout),
-        *of_clock(horizon_of(horizon.pairs[0] if horizon.pairs else None)),
-        *of_unfinished(pending.count, oldest, incidents, settings),
+        *await _check_foreign_keys(client, layout),
+        *check_clock(parse_horizon(horizon.pairs[0] if horizon.pairs else None)),
+        *check_unfinished(pending.count, oldest, incidents, settings),
     ]
 
 
-async def _not_ours(client: KeyStore, layout: Layout) -> list[Finding]:
+async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[Finding]:
     """Report keys that the log skips because their names or values are invalid."""
     # No id is in the future, whereas keys typed by hand sort after the present.
     present = pack_transaction(id_floor(time.time_ns() // 1_000_000))
-    by_id = layout.records, layout.left, layout.runs, layout.going
-    by_kind: dict[Range, Kind] = {
-        layout.resources: Resource, layout.incidents: Incident, layout.words: Word
+    by_id = layout.records, layout.pending, layout.runs, layout.active_runs
+    by_kind: dict[KeyRange, JsonValueType] = {
+        layout.resources: RegisteredResource, layout.incidents: Incident, layout.operator_decisions: Word
     }  # fmt: skip
     ahead = (
-        Get(key_range.key(present), key_range.end, PAGE, keys_only=True) for key_range in by_id
+        Get(key_range.key(present), key_range.end, PAGE_SIZE, keys_only=True) for key_range in by_id
     )
-    step = Conditional(then=(*ahead, *(Get(*key_range) for key_range in by_kind)))
+    step = KVTransaction(then=(*ahead, *(Get(*key_range) for key_range in by_kind)))
     outcome = await client.perform(step)
-    pages = [result.pairs for result in outcome.answers if isinstance(result, Found)]
+    pages = [result.pairs for result in outcome.results if isinstance(result, GetResult)]
     invalid = [
         pair.key
         for key_range, pairs in zip(by_id, pages, strict=False)
@@ -94,7 +100,7 @@ async def _not_ours(client: KeyStore, layout: Layout) -> list[Finding]:
         invalid += [pair.key for pair in pairs if not is_readable(pair, kind)]
     if not invalid:
         return []
-    names = ", ".join(key.decode(errors="replace") for key in invalid[:_NAMED_MOST])
+    names = ", ".join(key.decode(errors="replace") for key in invalid[:_MAX_LISTED])
     message = f"{len(invalid)} keys are damaged, or not the log's: {names}"
     fix = "delete them, and let no other program write there"
-    return [must("other keys", message, fix)]
+    return [must_change("other keys", message, fix)]

@@ -19,29 +19,33 @@ import msgspec
 
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.codec import TRANSACTION_BYTES, unpack_transaction
-from syncpoint.coordinator.log.journal import STEPS, Keep, SagaPage, SagaRun
-from syncpoint.coordinator.log.rows import key_of
-from syncpoint.coordinator.log.saga_register import another_saga, out_of_turn, undecided
+from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
+from syncpoint.coordinator.log.rows import pack_id
+from syncpoint.coordinator.log.saga_register import (
+    out_of_sequence_error,
+    run_conflict_error,
+    undecided_start_error,
+)
 from syncpoint.coordinator.log.shared import saga_ids
-from syncpoint.coordinator.log.shared.backlog import Backlog
+from syncpoint.coordinator.log.shared.backlog import PurgeBacklog
 from syncpoint.coordinator.log.shared.layout import (
-    Layout,
-    Range,
-    below,
+    KeyRange,
+    Keyspace,
     is_absent,
     is_id,
-    stands,
+    is_present,
+    prefix_range,
     successor,
 )
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
     Delete,
-    Found,
     Get,
-    Pair,
+    GetResult,
+    KeyValue,
+    KVTransaction,
     Put,
 )
 
@@ -63,12 +67,12 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(RunValue)
 
 
-def run_value(saga: str, definition: str, body: bytes, awaits: bytes) -> bytes:
+def encode_run(saga: str, definition: str, body: bytes, awaits: bytes) -> bytes:
     """Encode the value of a run key."""
     return _encoder.encode(RunValue(saga, definition, body, awaits))
 
 
-def run_of(value: bytes) -> RunValue:
+def decode_run(value: bytes) -> RunValue:
     """Reverse `encode_run`."""
     return _decoder.decode(value)
 
@@ -76,8 +80,8 @@ def run_of(value: bytes) -> RunValue:
 # Sagas that a transaction starts.
 
 
-def starting(
-    starts: Sequence[SagaStart], awaits: bytes, layout: Layout
+def build_starts(
+    starts: Sequence[SagaStart], awaits: bytes, layout: Keyspace
 ) -> tuple[list[Compare], list[Put]]:
     """Build the conditions and writes that start sagas. Of two with the same id, the first wins.
 
@@ -86,41 +90,43 @@ def starting(
     taken: list[bytes] = []
     changes: list[Put] = []
     for start in starts:
-        run = key_of(start.run)
-        *keys, tombstone = _names(start, layout)
+        run = pack_id(start.run)
+        *keys, tombstone = _start_keys(start, layout)
         if not set(keys) & set(taken):
-            value = run_value(start.saga, start.definition, start.body, awaits)
+            value = encode_run(start.saga, start.definition, start.body, awaits)
             changes += [Put(keys[0], run), Put(keys[1], value)]
             if awaits:
                 changes.append(Put(layout.awaiting.key(awaits + run), start.saga.encode()))
             else:
-                changes.append(Put(layout.going.key(run), b""))
+                changes.append(Put(layout.active_runs.key(run), b""))
         taken += (*keys, tombstone)
     return [is_absent(key) for key in dict.fromkeys(taken)], changes
 
 
-def _names(start: SagaStart, layout: Layout) -> tuple[bytes, bytes, bytes]:
+def _start_keys(start: SagaStart, layout: Keyspace) -> tuple[bytes, bytes, bytes]:
     saga = start.saga.encode()
-    return layout.sagas.key(saga), layout.runs.key(key_of(start.run)), layout.forgotten.key(saga)
+    return layout.sagas.key(saga), layout.runs.key(pack_id(start.run)), layout.tombstones.key(saga)
 
 
-async def holder_of(store: Store, start: SagaStart) -> TransactionId | None:
+async def find_conflicting_run(store: LogStore, start: SagaStart) -> TransactionId | None:
     """Return the run that conflicts with this start's saga id or run id, for `ClaimHeld`."""
-    saga, run, tombstone = await store.read_ones(*_names(start, store.layout))
+    saga, run, tombstone = await store.read_keys(*_start_keys(start, store.layout))
     if saga is not None:
         return unpack_transaction(saga.value)
     if tombstone is not None:
-        return TransactionId(saga_ids.read(start.saga, tombstone.value).start.run)
+        return TransactionId(saga_ids.decode(start.saga, tombstone.value).start.run)
     return None if run is None else TransactionId(start.run)
 
 
-def resolving(awaiting: Sequence[Pair], layout: Layout, *, commits: bool) -> Iterator[Put | Delete]:
+def build_resolution(
+    awaiting: Sequence[KeyValue], layout: Keyspace, *, commits: bool
+) -> Iterator[Put | Delete]:
     """Yield the writes that start the runs waiting for a transaction, or delete them."""
     for pair in awaiting:
         run = layout.awaiting.name(pair.key)[TRANSACTION_BYTES:]
         yield Delete(pair.key)
         if commits:
-            yield Put(layout.going.key(run), b"")
+            yield Put(layout.active_runs.key(run), b"")
         else:
             yield Delete(layout.runs.key(run))
             yield Delete(layout.sagas.key(pair.value))
@@ -130,84 +136,84 @@ def resolving(awaiting: Sequence[Pair], layout: Layout, *, commits: bool) -> Ite
 
 
 async def start(
-    store: Store, start: SagaStart, first: bytes | None, ended_ms: int | None
+    store: LogStore, start: SagaStart, first: bytes | None, ended_ms: int | None
 ) -> SagaRun:
     """Record a start unless the saga id is taken, and return the run that has the id."""
-    free, changes = starting([start], b"", store.layout)
-    id = key_of(start.run)
+    free, changes = build_starts([start], b"", store.layout)
+    id = pack_id(start.run)
     if first is not None:
         changes.append(Put(entry_key(id, 0, store.layout), first))
         if ended_ms is not None:
-            going = store.layout.going.key(id)
+            going = store.layout.active_runs.key(id)
             changes = [put for put in changes if put.key != going]
-            changes += ended(id, ended_ms, store.layout)
+            changes += build_end_puts(id, ended_ms, store.layout)
     while True:
-        (outcome,) = await store.write(Conditional(tuple(free), tuple(changes)))
+        (outcome,) = await store.write(KVTransaction(tuple(free), tuple(changes)))
         if outcome.succeeded:
             return SagaRun(start) if first is None else SagaRun(start, 1, ended_ms)
-        saga, run, tombstone = await store.read_ones(*_names(start, store.layout))
+        saga, run, tombstone = await store.read_keys(*_start_keys(start, store.layout))
         if saga is None and tombstone is not None:
-            return saga_ids.read(start.saga, tombstone.value)
+            return saga_ids.decode(start.saga, tombstone.value)
         if saga is None and run is not None:
-            raise another_saga(start)
-        for existing, awaits in await _look(store, [] if saga is None else [saga.value]):
+            raise run_conflict_error(start)
+        for existing, awaits in await _read_runs(store, [] if saga is None else [saga.value]):
             if awaits:
-                raise undecided(start.saga, unpack_transaction(awaits))
+                raise undecided_start_error(start.saga, unpack_transaction(awaits))
             return existing
         # The conflicting run was just purged, so retry.
 
 
-async def find(store: Store, saga: str) -> SagaRun | None:
+async def find(store: LogStore, saga: str) -> SagaRun | None:
     """Return the run with this saga id, if any."""
     while True:
-        (saga_pair,) = await store.read_ones(store.layout.sagas.key(saga.encode()))
+        (saga_pair,) = await store.read_keys(store.layout.sagas.key(saga.encode()))
         if saga_pair is None:
             return None
-        for run, awaits in await _look(store, [saga_pair.value]):
+        for run, awaits in await _read_runs(store, [saga_pair.value]):
             return None if awaits else run
 
 
 async def append(
-    store: Store, run: RunId, number: int, entry: bytes, ended_ms: int | None
+    store: LogStore, run: RunId, number: int, entry: bytes, ended_ms: int | None
 ) -> bytes | None:
     """Write an entry unless it exists. Return the stored entry, or None if there is no run."""
-    layout, id = store.layout, key_of(run)
+    layout, id = store.layout, pack_id(run)
     key = entry_key(id, number, layout)
-    compares = [stands(layout.going.key(id)), is_absent(key)]
+    compares = [is_present(layout.active_runs.key(id)), is_absent(key)]
     if number:
-        compares.append(stands(entry_key(id, number - 1, layout)))
+        compares.append(is_present(entry_key(id, number - 1, layout)))
     changes: list[Put | Delete] = [Put(key, entry)]
     if ended_ms is not None:
-        changes += [Delete(layout.going.key(id)), *ended(id, ended_ms, layout)]
+        changes += [Delete(layout.active_runs.key(id)), *build_end_puts(id, ended_ms, layout)]
     while True:
-        (outcome,) = await store.write(Conditional(tuple(compares), tuple(changes)))
+        (outcome,) = await store.write(KVTransaction(tuple(compares), tuple(changes)))
         if outcome.succeeded:
             return entry
-        (existing,) = await store.read_ones(key)
+        (existing,) = await store.read_keys(key)
         if existing is not None:
             return existing.value
-        states = await _look(store, [id])
+        states = await _read_runs(store, [id])
         if not states or states[0][1]:
             return None
         summary = states[0][0]
         if number > summary.entries or summary.ended_ms is not None:
-            raise out_of_turn(number, summary)
+            raise out_of_sequence_error(number, summary)
 
 
-def ended(run: bytes, ended_ms: int, layout: Layout) -> tuple[Put, Put]:
+def build_end_puts(run: bytes, ended_ms: int, layout: Keyspace) -> tuple[Put, Put]:
     """Build the writes that record the end time of a run."""
     when = ended_ms.to_bytes(_TIME_BYTES, "big")
-    return Put(layout.ended.key(run), when), Put(layout.ending.key(when + run), b"")
+    return Put(layout.ended.key(run), when), Put(layout.runs_by_end_time.key(when + run), b"")
 
 
-async def entries(store: Store, run: RunId, first: int, limit: int) -> Sequence[bytes]:
+async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequence[bytes]:
     """Return up to `limit` entries from number `first`; none if the run does not exist."""
-    id, key_range = key_of(run), store.layout.entries
+    id, key_range = pack_id(run), store.layout.entries
     if limit < 1:
         return ()
     get = Get(entry_key(id, first, store.layout), key_range.key(successor(id)), limit)
     if store.limits.emulates_ranges:  # the entries may be the rest of an interrupted purge
-        states = Get(store.layout.going.key(id)), Get(store.layout.ended.key(id))
+        states = Get(store.layout.active_runs.key(id)), Get(store.layout.ended.key(id))
         result, going, has_ended = await store.read(get, *states)
         if not going.pairs and not has_ended.pairs:
             return ()
@@ -216,9 +222,9 @@ async def entries(store: Store, run: RunId, first: int, limit: int) -> Sequence[
     return tuple(pair.value for pair in result.pairs)
 
 
-async def grown(store: Store, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+async def grown(store: LogStore, runs: Mapping[RunId, int]) -> Sequence[RunId]:
     """Return the runs whose journals contain the entry with the given number."""
-    keys = {run: entry_key(key_of(run), number, store.layout) for run, number in runs.items()}
+    keys = {run: entry_key(pack_id(run), number, store.layout) for run, number in runs.items()}
     names, batch_size, grown_runs = [*keys], store.limits.operations, list[RunId]()
     for first in range(0, len(names), batch_size):
         batch = names[first : first + batch_size]
@@ -227,22 +233,22 @@ async def grown(store: Store, runs: Mapping[RunId, int]) -> Sequence[RunId]:
     return tuple(grown_runs)
 
 
-def entry_key(run: bytes, number: int, layout: Layout) -> bytes:
+def entry_key(run: bytes, number: int, layout: Keyspace) -> bytes:
     """Return the key of a journal entry."""
     return layout.entries.key(run + number.to_bytes(_NUMBER_BYTES, "big"))
 
 
-async def page(store: Store, after: RunId | None, limit: int, *, unended_only: bool) -> SagaPage:
+async def page(store: LogStore, after: RunId | None, limit: int, *, unended_only: bool) -> SagaPage:
     """Return up to `limit` runs after `after`, in run id order."""
-    key_range = store.layout.going if unended_only else store.layout.runs
-    start = key_range.start if after is None else key_range.key(successor(key_of(after)))
+    key_range = store.layout.active_runs if unended_only else store.layout.runs
+    start = key_range.start if after is None else key_range.key(successor(pack_id(after)))
     runs: list[SagaRun] = []
     while True:
         (listing,) = await store.read(Get(start, key_range.end, limit + 1, keys_only=True))
         names = [key_range.name(pair.key) for pair in listing.pairs]
         runs += [
             run
-            for run, awaits in await _look(store, [name for name in names if is_id(name)])
+            for run, awaits in await _read_runs(store, [name for name in names if is_id(name)])
             if not (awaits or (unended_only and run.ended_ms is not None))
         ]
         if len(runs) > limit:
@@ -252,7 +258,7 @@ async def page(store: Store, after: RunId | None, limit: int, *, unended_only: b
         start = key_range.key(names[-1] + b"\0")
 
 
-async def oldest(store: Store) -> RunId | None:
+async def oldest(store: LogStore) -> RunId | None:
     """Return the oldest run, including runs that wait for a last resource's outcome."""
     runs = store.layout.runs
     (result,) = await store.read(Get(*runs, limit=1, keys_only=True))
@@ -261,10 +267,14 @@ async def oldest(store: Store) -> RunId | None:
 
 
 async def forget(
-    store: Store, backlog: Backlog, limit: int, ended_before_ms: int, keep: Keep | None
+    store: LogStore,
+    backlog: PurgeBacklog,
+    limit: int,
+    ended_before_ms: int,
+    keep: TombstoneFactory | None,
 ) -> int:
     """Delete up to `limit` runs that ended before `ended_before_ms`, earliest first."""
-    before = store.layout.ending.key(ended_before_ms.to_bytes(_TIME_BYTES, "big"))
+    before = store.layout.runs_by_end_time.key(ended_before_ms.to_bytes(_TIME_BYTES, "big"))
     while True:
         endings = await backlog.take(limit, before)
         count = await _purge(store, endings, keep) if endings else 0
@@ -272,17 +282,17 @@ async def forget(
             return count
 
 
-def step_claims(run: bytes, layout: Layout) -> Range:
+def step_claims(run: bytes, layout: Keyspace) -> KeyRange:
     """Return the range of the claims of a run's steps."""
-    return below(layout.claims.key(f"{STEPS}\0{_run_id(run)}/".encode()))
+    return prefix_range(layout.claims.key(f"{STEP_CLAIM_SPACE}\0{_run_id(run)}/".encode()))
 
 
-async def _purge(store: Store, endings: Sequence[bytes], keep: Keep | None) -> int:
+async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFactory | None) -> int:
     """Delete the runs with these keys in `ending/`; return how many this call completed."""
     layout, is_split = store.layout, store.limits.emulates_ranges
-    runs = {key: layout.ending.name(key)[_TIME_BYTES:] for key in endings}
-    sagas = {key_of(run.start.run): run for run, _ in await _look(store, [*runs.values()])}
-    tombstone_puts = {} if keep is None else await _kept(store, sagas, keep)
+    runs = {key: layout.runs_by_end_time.name(key)[_TIME_BYTES:] for key in endings}
+    sagas = {pack_id(run.start.run): run for run, _ in await _read_runs(store, [*runs.values()])}
+    tombstone_puts = {} if keep is None else await _build_tombstones(store, sagas, keep)
     steps, cleanups = [], []
     for key, run in runs.items():
         rest = (
@@ -291,7 +301,7 @@ async def _purge(store: Store, endings: Sequence[bytes], keep: Keep | None) -> i
             Delete(key),
         )
         if is_split or run not in sagas:
-            cleanups.append(Conditional((stands(key),), rest))
+            cleanups.append(KVTransaction((is_present(key),), rest))
         if run in sagas:
             changes = (
                 Delete(layout.ended.key(run)),
@@ -300,12 +310,12 @@ async def _purge(store: Store, endings: Sequence[bytes], keep: Keep | None) -> i
                 *tombstone_puts.get(run, ()),
                 *(() if is_split else rest),
             )
-            steps.append(Conditional((stands(layout.runs.key(run)),), changes))
+            steps.append(KVTransaction((is_present(layout.runs.key(run)),), changes))
     try:
         outcomes = await store.write_all(steps, adds=bool(tombstone_puts))
     except LogFull:  # free the space anyway, without writing tombstones
         steps = [
-            Conditional(
+            KVTransaction(
                 item.compares, tuple(step for step in item.then if isinstance(step, Delete))
             )
             for item in steps
@@ -315,47 +325,49 @@ async def _purge(store: Store, endings: Sequence[bytes], keep: Keep | None) -> i
     return sum(item.succeeded for item in (cleaned if is_split else outcomes + cleaned))
 
 
-async def _kept(
-    store: Store, runs: Mapping[bytes, SagaRun], keep: Keep
+async def _build_tombstones(
+    store: LogStore, runs: Mapping[bytes, SagaRun], keep: TombstoneFactory
 ) -> dict[bytes, tuple[Put, Put]]:
     """Build the tombstone writes of each run for which `keep` returns a body."""
     puts, names = {}, [run for run, saga_run in runs.items() if saga_run.entries]
     for first in range(0, len(names), _LAST_ENTRIES_PER_READ):
         batch = names[first : first + _LAST_ENTRIES_PER_READ]
         keys = (entry_key(run, runs[run].entries - 1, store.layout) for run in batch)
-        for run, last in zip(batch, await store.read_ones(*keys), strict=True):
+        for run, last in zip(batch, await store.read_keys(*keys), strict=True):
             body = None if last is None else keep(runs[run], last.value)
             if body is not None:
-                puts[run] = saga_ids.keeping(runs[run], body, store.layout)
+                puts[run] = saga_ids.puts_for_run(runs[run], body, store.layout)
     return puts
 
 
 # Reading the state of runs.
 
 
-async def _look(store: Store, runs: Sequence[bytes]) -> list[tuple[SagaRun, bytes]]:
+async def _read_runs(store: LogStore, runs: Sequence[bytes]) -> list[tuple[SagaRun, bytes]]:
     """Return each existing run, read from one snapshot, with the transaction that it awaits."""
     states: list[tuple[SagaRun, bytes]] = []
     batch_size = store.limits.operations // 4
     for first in range(0, len(runs), batch_size):
         batch = runs[first : first + batch_size]
-        answers = await store.read(*(get for run in batch for get in _state(run, store.layout)))
+        answers = await store.read(
+            *(get for run in batch for get in _build_state_reads(run, store.layout))
+        )
         for index, run in enumerate(batch):
-            states += _shown(run, *answers[4 * index : 4 * index + 4])
+            states += _decode_run_state(run, *answers[4 * index : 4 * index + 4])
     return states
 
 
-def _state(run: bytes, layout: Layout) -> tuple[Get, ...]:
+def _build_state_reads(run: bytes, layout: Keyspace) -> tuple[Get, ...]:
     return (
         Get(layout.runs.key(run)),
-        Get(layout.going.key(run)),
+        Get(layout.active_runs.key(run)),
         Get(layout.ended.key(run)),
         Get(layout.entries.key(run), layout.entries.key(successor(run)), count_only=True),
     )
 
 
-def _shown(
-    run: bytes, record: Found, going: Found, ended: Found, entries: Found
+def _decode_run_state(
+    run: bytes, record: GetResult, going: GetResult, ended: GetResult, entries: GetResult
 ) -> Iterator[tuple[SagaRun, bytes]]:
     for pair in record.pairs:
         value = _decoder.decode(pair.value)

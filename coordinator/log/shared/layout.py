@@ -15,18 +15,28 @@ from typing import NamedTuple
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import rows
-from syncpoint.coordinator.log.base import Record, RecordUnreadable
+from syncpoint.coordinator.log.base import DecisionRecord, RecordUnreadable
 from syncpoint.coordinator.log.codec import BRANCH_BYTES, TRANSACTION_BYTES, unpack_transaction
-from syncpoint.coordinator.log.rows import AWAITED, Row
+from syncpoint.coordinator.log.rows import AWAITED, RecordRow
 from syncpoint.coordinator.model import Claim, LogId, TransactionId, Verdict
-from syncpoint.coordinator.stores.operations import Compare, Pair, Relation, Target
+from syncpoint.coordinator.stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    KeyValue,
+)
 
-_STATES = {None: b"=", AWAITED: b"?", Verdict.COMMIT.value: b"c", Verdict.ABORT.value: b"a"}
-_ANSWERS = {state: answer for answer, state in _STATES.items()}
-OPEN = _STATES[AWAITED]
+_STATE_BY_ANSWER = {
+    None: b"=",
+    AWAITED: b"?",
+    Verdict.COMMIT.value: b"c",
+    Verdict.ABORT.value: b"a",
+}
+_ANSWER_BY_STATE = {state: answer for answer, state in _STATE_BY_ANSWER.items()}
+UNRESOLVED = _STATE_BY_ANSWER[AWAITED]
 
 
-class Range(NamedTuple):
+class KeyRange(NamedTuple):
     """All keys with the prefix `start`. `end` is the exclusive upper bound."""
 
     start: bytes
@@ -39,45 +49,45 @@ class Range(NamedTuple):
         return key[len(self.start) :]
 
 
-def below(start: bytes) -> Range:
+def prefix_range(start: bytes) -> KeyRange:
     """Return the range of a prefix that ends with "/", whose successor byte is "0"."""
-    return Range(start, start[:-1] + b"0")
+    return KeyRange(start, start[:-1] + b"0")
 
 
-class Layout:
+class Keyspace:
     """The keys and key ranges of the log under one prefix."""
 
     def __init__(self, name: str) -> None:
         prefix = name.encode()
-        self.everything = below(prefix + b"/")
+        self.everything = prefix_range(prefix + b"/")
         self.identity = prefix + b"/log"
         self.horizon = prefix + b"/horizon"
         self.compaction = prefix + b"/compaction"
         self.id_count = prefix + b"/id-count"
-        self.records = below(prefix + b"/record/")
-        self.left = below(prefix + b"/left/")
-        self.claims = below(prefix + b"/claim/")
-        self.claims_by_age = below(prefix + b"/claimed/")
-        self.attempts = below(prefix + b"/attempt/")
-        self.attempts_by_age = below(prefix + b"/attempted/")
-        self.sagas = below(prefix + b"/saga/")
-        self.runs = below(prefix + b"/run/")
-        self.entries = below(prefix + b"/entry/")
-        self.going = below(prefix + b"/going/")
-        self.ended = below(prefix + b"/ended/")
-        self.ending = below(prefix + b"/ending/")
-        self.awaiting = below(prefix + b"/awaiting/")
-        self.forgotten = below(prefix + b"/forgotten/")
-        self.forgotten_by_age = below(prefix + b"/gone/")
-        self.resources = below(prefix + b"/resource/")
-        self.pasts = below(prefix + b"/past/")
-        self.incidents = below(prefix + b"/incident/")
-        self.words = below(prefix + b"/word/")
-        self.kept = (
-            self.records, self.left, self.claims, self.claims_by_age, self.attempts,
-            self.attempts_by_age, self.sagas, self.runs, self.entries, self.going, self.ended,
-            self.ending, self.awaiting, self.forgotten, self.forgotten_by_age, self.resources,
-            self.pasts, self.incidents, self.words,
+        self.records = prefix_range(prefix + b"/record/")
+        self.pending = prefix_range(prefix + b"/left/")
+        self.claims = prefix_range(prefix + b"/claim/")
+        self.claims_by_age = prefix_range(prefix + b"/claimed/")
+        self.attempts = prefix_range(prefix + b"/attempt/")
+        self.attempts_by_age = prefix_range(prefix + b"/attempted/")
+        self.sagas = prefix_range(prefix + b"/saga/")
+        self.runs = prefix_range(prefix + b"/run/")
+        self.entries = prefix_range(prefix + b"/entry/")
+        self.active_runs = prefix_range(prefix + b"/going/")
+        self.ended = prefix_range(prefix + b"/ended/")
+        self.runs_by_end_time = prefix_range(prefix + b"/ending/")
+        self.awaiting = prefix_range(prefix + b"/awaiting/")
+        self.tombstones = prefix_range(prefix + b"/forgotten/")
+        self.tombstones_by_age = prefix_range(prefix + b"/gone/")
+        self.resources = prefix_range(prefix + b"/resource/")
+        self.metadata = prefix_range(prefix + b"/past/")
+        self.incidents = prefix_range(prefix + b"/incident/")
+        self.operator_decisions = prefix_range(prefix + b"/word/")
+        self.copied_ranges = (
+            self.records, self.pending, self.claims, self.claims_by_age, self.attempts,
+            self.attempts_by_age, self.sagas, self.runs, self.entries, self.active_runs, self.ended,
+            self.runs_by_end_time, self.awaiting, self.tombstones, self.tombstones_by_age, self.resources,
+            self.metadata, self.incidents, self.operator_decisions,
         )  # fmt: skip
         """The ranges that `syncpoint log copy` copies."""
 
@@ -87,7 +97,7 @@ def is_id(name: bytes) -> bool:
     return len(name) == TRANSACTION_BYTES and name[6] >> 4 == 7 and name[8] >> 6 == 2
 
 
-def not_ours(key: bytes) -> str:
+def foreign_key_message(key: bytes) -> str:
     """Return the message for a key that should contain an id but does not."""
     return (
         f"the key {key.decode(errors='replace')} does not belong to the log: delete it, and let no "
@@ -107,29 +117,31 @@ def claim_name(claim: Claim) -> bytes:
 
 def is_absent(key: bytes) -> Compare:
     """Build the condition that the key does not exist."""
-    return Compare(key, Target.CREATED, Relation.EQUAL, 0)
+    return Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
 
 
-def stands(key: bytes) -> Compare:
+def is_present(key: bytes) -> Compare:
     """Build the condition that the key exists."""
-    return Compare(key, Target.CREATED, Relation.GREATER, 0)
+    return Compare(key, CompareTarget.CREATED, CompareOperator.GREATER, 0)
 
 
-def is_unchanged(key: bytes, pair: Pair | None) -> Compare:
+def is_unchanged(key: bytes, pair: KeyValue | None) -> Compare:
     """Build the condition that the key is unchanged since it was read as `pair` (None: absent)."""
-    return Compare(key, Target.MODIFIED, Relation.EQUAL, 0 if pair is None else pair.modified)
+    return Compare(
+        key, CompareTarget.MODIFIED, CompareOperator.EQUAL, 0 if pair is None else pair.modified
+    )
 
 
 def is_at_most(key: bytes, value: bytes) -> Compare:
     """Build the condition that the key's value is at most `value`, in byte order."""
-    return Compare(key, Target.VALUE, Relation.LESS, value + b"\0")
+    return Compare(key, CompareTarget.VALUE, CompareOperator.LESS, value + b"\0")
 
 
 def begins_with(key: bytes, transaction: bytes) -> tuple[Compare, Compare]:
     """Build the conditions that the key's value starts with this id and is longer than it."""
     return (
-        Compare(key, Target.VALUE, Relation.GREATER, transaction),
-        Compare(key, Target.VALUE, Relation.LESS, successor(transaction)),
+        Compare(key, CompareTarget.VALUE, CompareOperator.GREATER, transaction),
+        Compare(key, CompareTarget.VALUE, CompareOperator.LESS, successor(transaction)),
     )
 
 
@@ -140,54 +152,62 @@ def successor(transaction: bytes) -> bytes:
 
 def record_value(answer: str | None, decision: bytes) -> bytes:
     """Encode the value of a record key."""
-    return _STATES[answer] + decision
+    return _STATE_BY_ANSWER[answer] + decision
 
 
-def answer_of(record: bytes) -> str | None:
+def parse_answer(record: bytes) -> str | None:
     """Return the last resource's outcome from a record's value, or None if not delegated."""
-    return _ANSWERS[record[:1]]
+    return _ANSWER_BY_STATE[record[:1]]
 
 
-def left_value(answer: str | None, branches: bytes) -> bytes:
+def pending_value(answer: str | None, branches: bytes) -> bytes:
     """Encode the value of a pending key. Branches are sorted so that the value is predictable."""
-    ordered = b"".join(sorted(split(branches))) if len(branches) > BRANCH_BYTES else branches
-    return OPEN + ordered if answer == AWAITED else ordered
+    ordered = (
+        b"".join(sorted(split_branch_ids(branches))) if len(branches) > BRANCH_BYTES else branches
+    )
+    return UNRESOLVED + ordered if answer == AWAITED else ordered
 
 
-def split(branches: bytes) -> list[bytes]:
+def split_branch_ids(branches: bytes) -> list[bytes]:
     """Split a pending value, without its `UNRESOLVED` prefix, into eight-byte branch ids."""
     return [
         branches[offset : offset + BRANCH_BYTES] for offset in range(0, len(branches), BRANCH_BYTES)
     ]
 
 
-def is_open(pending: bytes) -> bool:
+def is_unresolved(pending: bytes) -> bool:
     """Return whether a pending value shows that the last resource's outcome is not recorded."""
     return len(pending) % BRANCH_BYTES == 1
 
 
-def decoded(transaction: bytes, record: Pair, pending: Pair | None, log: LogId) -> Record:
+def decode_record(
+    transaction: bytes, record: KeyValue, pending: KeyValue | None, log: LogId
+) -> DecisionRecord:
     """Decode a record from its two keys, which must come from one snapshot.
 
     Raises `ValueError` if they are unreadable or inconsistent.
     """
     state, decision = record.value[:1], record.value[1:]
     pending_bytes = b"" if pending is None else pending.value
-    if state not in _ANSWERS or (state == OPEN) is not is_open(pending_bytes):
+    if state not in _ANSWER_BY_STATE or (state == UNRESOLVED) is not is_unresolved(pending_bytes):
         raise ValueError(f"the record of {unpack_transaction(transaction)} contradicts itself")
-    branches = pending_bytes.removeprefix(OPEN) if is_open(pending_bytes) else pending_bytes
-    return rows.decoded(Row(transaction, decision, branches, _ANSWERS[state]), log)
+    branches = (
+        pending_bytes.removeprefix(UNRESOLVED) if is_unresolved(pending_bytes) else pending_bytes
+    )
+    return rows.decode_row(RecordRow(transaction, decision, branches, _ANSWER_BY_STATE[state]), log)
 
 
-def readable(transaction: bytes, record: Pair, pending: Pair | None, log: LogId) -> Record:
+def require_record(
+    transaction: bytes, record: KeyValue, pending: KeyValue | None, log: LogId
+) -> DecisionRecord:
     """Like `decode_record`, but raise `RecordUnreadable`: a damaged record is not an absent one."""
     try:
-        return decoded(transaction, record, pending, log)
+        return decode_record(transaction, record, pending, log)
     except ValueError as error:
         raise RecordUnreadable(f"a record of the decision log cannot be read: {error}") from error
 
 
-def horizon_of(pair: Pair | None) -> TransactionId:
+def parse_horizon(pair: KeyValue | None) -> TransactionId:
     """Decode the horizon. Raises `LogUnavailable` if it is missing or invalid."""
     try:
         return unpack_transaction(b"" if pair is None else pair.value)
@@ -198,6 +218,6 @@ def horizon_of(pair: Pair | None) -> TransactionId:
         ) from error
 
 
-def holder_of(claim: Pair) -> TransactionId:
+def parse_claim_holder(claim: KeyValue) -> TransactionId:
     """Return the transaction that holds a claim."""
     return unpack_transaction(claim.value[1 : 1 + TRANSACTION_BYTES])

@@ -6,18 +6,20 @@ import time
 
 import msgspec
 
-from syncpoint.coordinator.log.base import PAGE, Resource
+from syncpoint.coordinator.log.base import PAGE_SIZE, RegisteredResource
 from syncpoint.coordinator.log.codec import pack_transaction, unpack_transaction
 from syncpoint.coordinator.log.lowered_horizon import METADATA_NAME
-from syncpoint.coordinator.log.shared.json_values import decoded, is_readable
-from syncpoint.coordinator.log.shared.layout import Layout, horizon_of, is_id, is_unchanged
-from syncpoint.coordinator.log.shared.opening import labelled, read_former_horizon, read_label
+from syncpoint.coordinator.log.shared.json_values import decode_json, is_readable
+from syncpoint.coordinator.log.shared.layout import Keyspace, is_id, is_unchanged, parse_horizon
+from syncpoint.coordinator.log.shared.opening import read_former_horizon, read_label, stamp_label
 from syncpoint.coordinator.model import id_floor, id_time_ms
-from syncpoint.coordinator.stores.base import KeyStore, Origin
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.base import KeyValueStore, StoreIdentity
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 
 
-async def lower_horizon(client: KeyStore, location: object, layout: Layout, origin: Origin) -> bool:
+async def lower_horizon(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+) -> bool:
     """Set the horizon to the present if it or a record lies in the future; return whether so."""
     while True:
         labels = (await client.get(Get(layout.identity))).pairs
@@ -26,27 +28,27 @@ async def lower_horizon(client: KeyStore, location: object, layout: Layout, orig
             return False
         label, present_ms = read_label(labels[0], location), time.time_ns() // 1_000_000 + 1
         newest_ms = await _find_newest_record(client, layout, present_ms)
-        ahead_ms = max(id_time_ms(horizon_of(horizons[0])), newest_ms)
+        ahead_ms = max(id_time_ms(parse_horizon(horizons[0])), newest_ms)
         if ahead_ms < present_ms:
             return False
         # A new value gives a new tag, which closes the ids of an earlier repair too.
         former_ms = max(ahead_ms, await read_former_horizon(client, layout)) + 1
         await _reset_sweeps(client, layout, present_ms)
         changes = (
-            Put(layout.pasts.key(METADATA_NAME.encode()), str(former_ms).encode()),
+            Put(layout.metadata.key(METADATA_NAME.encode()), str(former_ms).encode()),
             Put(layout.horizon, pack_transaction(id_floor(present_ms))),
-            Put(layout.identity, msgspec.json.encode(labelled(label, origin, present_ms))),
+            Put(layout.identity, msgspec.json.encode(stamp_label(label, origin, present_ms))),
         )
         unchanged = tuple(is_unchanged(pair.key, pair) for pair in (*labels, *horizons))
-        if (await client.perform(Conditional(unchanged, changes))).succeeded:
+        if (await client.perform(KVTransaction(unchanged, changes))).succeeded:
             return True
 
 
-async def _find_newest_record(client: KeyStore, layout: Layout, since_ms: int) -> int:
+async def _find_newest_record(client: KeyValueStore, layout: Keyspace, since_ms: int) -> int:
     """Return the time of the newest record, or 0 if it is older than `since_ms`."""
     start, newest_ms = layout.records.key(pack_transaction(id_floor(since_ms))), 0
     while True:
-        page = await client.get(Get(start, layout.records.end, limit=PAGE, keys_only=True))
+        page = await client.get(Get(start, layout.records.end, limit=PAGE_SIZE, keys_only=True))
         for name in filter(is_id, (layout.records.name(pair.key) for pair in page.pairs)):
             newest_ms = id_time_ms(unpack_transaction(name))
         if not page.more:
@@ -54,9 +56,12 @@ async def _find_newest_record(client: KeyStore, layout: Layout, since_ms: int) -
         start = page.pairs[-1].key + b"\0"
 
 
-async def _reset_sweeps(client: KeyStore, layout: Layout, present_ms: int) -> None:
+async def _reset_sweeps(client: KeyValueStore, layout: Keyspace, present_ms: int) -> None:
     """Move scans that are dated in the future to the present, or later scans would be ignored."""
     for pair in (await client.get(Get(*layout.resources))).pairs:
-        if is_readable(pair, Resource) and (known := decoded(pair, Resource)).swept_ms > present_ms:
+        if (
+            is_readable(pair, RegisteredResource)
+            and (known := decode_json(pair, RegisteredResource)).swept_ms > present_ms
+        ):
             reset = msgspec.structs.replace(known, clear=id_floor(present_ms), swept_ms=present_ms)
-            await client.perform(Conditional(then=(Put(pair.key, msgspec.json.encode(reset)),)))
+            await client.perform(KVTransaction(then=(Put(pair.key, msgspec.json.encode(reset)),)))

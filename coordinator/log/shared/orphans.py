@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from syncpoint.coordinator.log.codec import TRANSACTION_BYTES
 from syncpoint.coordinator.log.shared.journals import step_claims
-from syncpoint.coordinator.log.shared.layout import Layout, below, is_id
+from syncpoint.coordinator.log.shared.layout import Keyspace, is_id, prefix_range
 from syncpoint.coordinator.stores.operations import Get
 from syncpoint.coordinator.stores.parts import ChunkedStore
 
@@ -31,8 +31,8 @@ class OrphanCollector:
     parts by a digest: their keys are found by scanning the log, a few pages in each round.
     """
 
-    def __init__(self, client: ChunkedStore, layout: Layout) -> None:
-        self.keys = client
+    def __init__(self, client: ChunkedStore, layout: Keyspace) -> None:
+        self.client = client
         self._layout = layout
         self._due = 0.0
         self._last_checked = b""
@@ -50,13 +50,13 @@ class OrphanCollector:
         if now < self._due:
             return
         self._due = now + INTERVAL
-        names = set(await self.keys.list_parts())
+        names = set(await self.client.list_parts())
         self._owners = {name: key for name, key in self._owners.items() if name in names}
         self._missed = {name: at for name, at in self._missed.items() if name in names}
         by_owner: dict[bytes, list[str]] = {}
         digests = []
         for name in names:
-            if owner := self.keys.parse_owner(name) or self._owners.get(name):
+            if owner := self.client.parse_owner(name) or self._owners.get(name):
                 by_owner.setdefault(owner, []).append(name)
             elif _DIGEST.fullmatch(name):  # anything else belongs to another program
                 digests.append(name)
@@ -75,37 +75,37 @@ class OrphanCollector:
         for at in range(0, len(owners), _PAGE):
             page = {key: by_owner[key] for key in owners[at : at + _PAGE]}
             if await self._find_unreferenced(page):
-                await self.keys.fence_writers()
-                await self.keys.delete_parts(await self._find_unreferenced(page))
+                await self.client.fence_writers()
+                await self.client.delete_parts(await self._find_unreferenced(page))
             self._last_checked = list(page)[-1]
 
     async def _find_unreferenced(self, by_owner: Mapping[bytes, Sequence[str]]) -> list[str]:
-        used = await self.keys.read_part_names([Get(key) for key in by_owner])
+        used = await self.client.read_part_names([Get(key) for key in by_owner])
         return [n for key, names in by_owner.items() for n in names if n not in used.get(key, ())]
 
     def _list_tables(self) -> list[tuple[bytes, bytes]]:
         """Return the tables whose values can be large, with claims reached through their index."""
         layout = self._layout
         return [
-            layout.records, layout.left, layout.runs, layout.entries, layout.awaiting,
-            layout.claims_by_age, layout.resources, layout.pasts, layout.incidents, layout.words,
-            below(layout.everything.key(b"member/")),
+            layout.records, layout.pending, layout.runs, layout.entries, layout.awaiting,
+            layout.claims_by_age, layout.resources, layout.metadata, layout.incidents, layout.operator_decisions,
+            prefix_range(layout.everything.key(b"member/")),
         ]  # fmt: skip
 
     async def _continue_scan(self) -> None:
         for _ in range(_PAGES_PER_ROUND):
             start, end = self._unscanned[0]
-            used = await self.keys.read_part_names([Get(start, end, _PAGE)])
+            used = await self.client.read_part_names([Get(start, end, _PAGE)])
             keys = sorted(key for key in used if start <= key < end)
             if claims := [get for key in keys for get in self._locate_claims(key)]:
-                used |= await self.keys.read_part_names(claims)
+                used |= await self.client.read_part_names(claims)
             for key, names in used.items():
                 self._owners |= dict.fromkeys(self._sought.intersection(names), key)
             self._unscanned[:1] = [(keys[-1] + b"\0", end)] if len(keys) > _PAGE else []
             if not self._unscanned:
                 missed = self._sought - self._owners.keys()
                 if orphans := sorted(missed & self._missed.keys()):
-                    await self.keys.delete_parts(orphans)
+                    await self.client.delete_parts(orphans)
                 self._missed |= dict.fromkeys(missed, asyncio.get_running_loop().time())
                 return
 

@@ -14,8 +14,13 @@ from typing import TypeVar
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
 from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.stores.base import KeyStore, StoreRolledBack
-from syncpoint.coordinator.stores.operations import Conditional, Found, Get, Performed
+from syncpoint.coordinator.stores.base import KeyValueStore, StoreRolledBack
+from syncpoint.coordinator.stores.operations import (
+    Get,
+    GetResult,
+    KVTransaction,
+    KVTransactionResult,
+)
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -65,17 +70,17 @@ class RollbackGuard:
     async def run(self, request: Callable[[], Awaitable[_Result]]) -> _Result:
         """Make a request, or raise `ConfigurationError` if the store has gone back."""
         if self._finding is not None and self._is_active:
-            await self._refuse()
+            await self._reject_request()
         try:
             return await request()
         except ConfigurationError as error:
             if isinstance(error, StoreRolledBack):
                 self.notice(error)
             if self._finding is not None and self._is_active:
-                await self._refuse()
+                await self._reject_request()
             raise
 
-    async def _refuse(self) -> None:
+    async def _reject_request(self) -> None:
         try:
             await asyncio.wait_for(self._attempted.wait(), WAIT_SECONDS)
         except TimeoutError:
@@ -124,26 +129,28 @@ _NOT_RECORDED = (
 
 
 class GuardedStore:
-    """A `KeyStore` whose requests pass through a `RollbackGuard`."""
+    """A `KeyValueStore` whose requests pass through a `RollbackGuard`."""
 
-    def __init__(self, client: KeyStore, guard: RollbackGuard) -> None:
+    def __init__(self, client: KeyValueStore, guard: RollbackGuard) -> None:
         self.limits = client.limits
-        self._keys = client
+        self._client = client
         self._guard = guard
 
     async def open(self) -> None:
-        await self._keys.open()
+        await self._client.open()
 
     async def close(self) -> None:
-        await self._keys.close()
+        await self._client.close()
 
     async def perform(
-        self, step: Conditional, *, adds: bool = False, seconds: float | None = None
-    ) -> Performed:
-        return await self._guard.run(partial(self._keys.perform, step, adds=adds, seconds=seconds))
+        self, step: KVTransaction, *, adds: bool = False, seconds: float | None = None
+    ) -> KVTransactionResult:
+        return await self._guard.run(
+            partial(self._client.perform, step, adds=adds, seconds=seconds)
+        )
 
-    async def perform_once(self, step: Conditional, *, adds: bool = False) -> Performed:
-        return await self._guard.run(partial(self._keys.perform_once, step, adds=adds))
+    async def perform_once(self, step: KVTransaction, *, adds: bool = False) -> KVTransactionResult:
+        return await self._guard.run(partial(self._client.perform_once, step, adds=adds))
 
-    async def get(self, get: Get, *, seconds: float | None = None) -> Found:
-        return await self._guard.run(partial(self._keys.get, get, seconds=seconds))
+    async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
+        return await self._guard.run(partial(self._client.get, get, seconds=seconds))

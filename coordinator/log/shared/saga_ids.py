@@ -9,21 +9,21 @@ import msgspec
 
 from syncpoint.coordinator.log.codec import unpack_transaction
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.log.rows import key_of
-from syncpoint.coordinator.log.shared.backlog import Backlog
+from syncpoint.coordinator.log.rows import pack_id
+from syncpoint.coordinator.log.shared.backlog import PurgeBacklog
 from syncpoint.coordinator.log.shared.id_count import count_surplus
-from syncpoint.coordinator.log.shared.layout import Layout, stands
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.shared.layout import Keyspace, is_present
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.model import RunId, SagaStart
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 
-KEPT_MOST = 1_000_000
+MAX_TOMBSTONES = 1_000_000
 """Above this number the oldest are deleted early. etcd rejects writes beyond a few gigabytes."""
 
 _TIME_BYTES = 8
 
 
-class _Left(msgspec.Struct, array_like=True, frozen=True):
+class _TombstoneValue(msgspec.Struct, array_like=True, frozen=True):
     """The value of `forgotten/ID`. Later versions may add fields."""
 
     run: bytes
@@ -33,31 +33,31 @@ class _Left(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Left)
+_decoder = msgspec.msgpack.Decoder(_TombstoneValue)
 
 
-def keeping(saga_run: SagaRun, body: bytes, layout: Layout) -> tuple[Put, Put]:
+def puts_for_run(saga_run: SagaRun, body: bytes, layout: Keyspace) -> tuple[Put, Put]:
     """Build the writes that store the tombstone of a purged run."""
     start, ended_ms = saga_run.start, saga_run.ended_ms or 0
-    return kept(start.saga, key_of(start.run), start.definition, body, ended_ms, layout)
+    return build_puts(start.saga, pack_id(start.run), start.definition, body, ended_ms, layout)
 
 
-def kept(
-    saga: str, run: bytes, definition: str, body: bytes, ended_ms: int, layout: Layout
+def build_puts(
+    saga: str, run: bytes, definition: str, body: bytes, ended_ms: int, layout: Keyspace
 ) -> tuple[Put, Put]:
     """Build the writes of a tombstone and its index key."""
-    tombstone = _Left(run, definition, body, ended_ms)
+    tombstone = _TombstoneValue(run, definition, body, ended_ms)
     return (
-        Put(layout.forgotten.key(saga.encode()), _encoder.encode(tombstone)),
-        Put(layout.forgotten_by_age.key(_time(ended_ms) + saga.encode()), b""),
+        Put(layout.tombstones.key(saga.encode()), _encoder.encode(tombstone)),
+        Put(layout.tombstones_by_age.key(_pack_time(ended_ms) + saga.encode()), b""),
     )
 
 
-def _time(ended_ms: int) -> bytes:
+def _pack_time(ended_ms: int) -> bytes:
     return ended_ms.to_bytes(_TIME_BYTES, "big")
 
 
-def read(saga: str, value: bytes) -> SagaRun:
+def decode(saga: str, value: bytes) -> SagaRun:
     """Decode a tombstone."""
     tombstone = _decoder.decode(value)
     run = RunId(unpack_transaction(tombstone.run))
@@ -66,39 +66,39 @@ def read(saga: str, value: bytes) -> SagaRun:
     )
 
 
-async def find(store: Store, saga: str) -> SagaRun | None:
+async def find(store: LogStore, saga: str) -> SagaRun | None:
     """Return the tombstone with this saga id, if any."""
-    (pair,) = await store.read_ones(store.layout.forgotten.key(saga.encode()))
-    return None if pair is None else read(saga, pair.value)
+    (pair,) = await store.read_keys(store.layout.tombstones.key(saga.encode()))
+    return None if pair is None else decode(saga, pair.value)
 
 
-class IdPurger:
+class TombstonePurger:
     """Purger of the tombstones of one open log.
 
     Attributes:
         added: Upper bound of the tombstones that this process has added since it last counted them.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: LogStore) -> None:
         self._store = store
-        self._backlog = Backlog(store, store.layout.forgotten_by_age)
+        self._backlog = PurgeBacklog(store, store.layout.tombstones_by_age)
         self.added = 0
 
     async def purge(self, limit: int, ended_before_ms: int) -> int:
         """Delete up to `limit` of the oldest tombstones that expired or exceed `MAX_TOMBSTONES`."""
-        store, index = self._store, self._store.layout.forgotten_by_age
-        expired = index.key(_time(ended_before_ms))
+        store, index = self._store, self._store.layout.tombstones_by_age
+        expired = index.key(_pack_time(ended_before_ms))
         keys = await self._backlog.take(limit, expired)
         if len(keys) < limit:  # otherwise the caller calls again
             added, self.added = self.added, 0
-            surplus = await count_surplus(store, KEPT_MOST, added=added, expired=expired)
+            surplus = await count_surplus(store, MAX_TOMBSTONES, added=added, expired=expired)
             if surplus > len(keys):
                 (first,) = await store.read(Get(*index, min(surplus, limit), keys_only=True))
                 keys = [pair.key for pair in first.pairs]
         steps = [
-            Conditional(
-                (stands(key),),
-                (Delete(key), Delete(store.layout.forgotten.key(index.name(key)[_TIME_BYTES:]))),
+            KVTransaction(
+                (is_present(key),),
+                (Delete(key), Delete(store.layout.tombstones.key(index.name(key)[_TIME_BYTES:]))),
             )
             for key in keys
         ]

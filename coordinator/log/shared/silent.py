@@ -8,18 +8,20 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, one_line
-from syncpoint.coordinator.log.findings import must
-from syncpoint.coordinator.log.shared.inspection import look_inside
-from syncpoint.coordinator.log.shared.log import SharedLog
+from syncpoint.coordinator.log.findings import must_change
+from syncpoint.coordinator.log.shared.inspection import check_contents
+from syncpoint.coordinator.log.shared.log import KeyValueLog
 from syncpoint.coordinator.log.shared.orphans import OrphanCollector
-from syncpoint.coordinator.log.shared.store import Store, available
+from syncpoint.coordinator.log.shared.store import LogStore, raise_as_unavailable
 from syncpoint.coordinator.participant import Finding, Level, LogCheck
-from syncpoint.coordinator.stores.base import Origin
+from syncpoint.coordinator.stores.base import StoreIdentity
 from syncpoint.coordinator.stores.parts import ChunkedStore
 
 
-class AnyCluster(msgspec.Struct, frozen=True):
-    """An `Origin` that cannot reveal a restore. Operators run `syncpoint log restored` instead."""
+class UnknownOrigin(msgspec.Struct, frozen=True):
+    """An `StoreIdentity` that cannot reveal a restore. Operators run `syncpoint log restored`
+    instead.
+    """
 
     cluster: int = 0
     surplus: int = 0
@@ -28,37 +30,37 @@ class AnyCluster(msgspec.Struct, frozen=True):
         return True
 
 
-class SilentLog(SharedLog):
+class UnidentifiedStoreLog(KeyValueLog):
     """A key-value log whose store has no cluster identity. Subclasses provide the client."""
 
     _collector: OrphanCollector | None = None
 
-    async def _make_room(self, store: Store) -> None:
-        client: object = self._keys
+    async def _reclaim_space(self, store: LogStore) -> None:
+        client: object = self._client
         if isinstance(client, ChunkedStore):
-            if self._collector is None or self._collector.keys is not client:
+            if self._collector is None or self._collector.client is not client:
                 self._collector = OrphanCollector(client, self._layout)
-            await available(self._guard.run(self._collector.collect))
+            await raise_as_unavailable(self._guard.run(self._collector.collect))
 
-    async def _look(self, client: Any) -> Origin:
-        return AnyCluster()
+    async def _read_origin(self, client: Any) -> StoreIdentity:
+        return UnknownOrigin()
 
     async def check(self, settings: Settings) -> LogCheck:
         client = self._connect()
         try:
             await client.open()
-            servers = await self._look_at_servers(client)
-            log, contents = await look_inside(
-                client, self.place, self._layout, settings, AnyCluster()
+            servers = await self._check_servers(client)
+            log, contents = await check_contents(
+                client, self.location, self._layout, settings, UnknownOrigin()
             )
         except (ConfigurationError, LogUnavailable) as error:
             fix = "fix that, or use another location in the log's URL"
-            return LogCheck(None, [must("place", one_line(error), fix)])
+            return LogCheck(None, [must_change("place", one_line(error), fix)])
         finally:
             await client.close()
         return LogCheck(
-            log, [Finding("place", Level.OK, f"{self.place} answers"), *servers, *contents]
+            log, [Finding("place", Level.OK, f"{self.location} answers"), *servers, *contents]
         )
 
-    async def _look_at_servers(self, client: Any) -> list[Finding]:
+    async def _check_servers(self, client: Any) -> list[Finding]:
         raise NotImplementedError

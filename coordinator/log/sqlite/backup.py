@@ -15,26 +15,26 @@ import apsw
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.sqlite.copying import (
-    BESIDE,
-    Contents,
-    Progress,
-    contents,
-    copy,
-    damage,
-    locked,
-    temporary_beside,
-    told,
+    AUXILIARY_SUFFIXES,
+    LogFileSummary,
+    PageCopyProgress,
+    copy_pages,
+    find_corruption,
+    hold_file_lock,
+    read_summary,
+    temporary_sibling,
+    translate_write_errors,
 )
 from syncpoint.coordinator.log.sqlite.file import (
     BUSY_TIMEOUT_MS,
     close_without_checkpoint,
-    damaged,
-    explained,
+    damaged_log_error,
+    translate_error,
 )
-from syncpoint.coordinator.runtime.files import make_durable
+from syncpoint.coordinator.runtime.files import fsync_path
 
 
-def back_up(path: Path, target: Path, *, force: bool, progress: Progress) -> Contents:
+def back_up(path: Path, target: Path, *, force: bool, progress: PageCopyProgress) -> LogFileSummary:
     """Copy the log at `path` to `target`, atomically and durably.
 
     An existing regular file is replaced only with `force`, and any other kind of file never. A
@@ -49,17 +49,17 @@ def back_up(path: Path, target: Path, *, force: bool, progress: Progress) -> Con
         raise ConfigurationError(f"there is no decision log at {path}: there is nothing to back up")
     _check_target(path, target, force)
     target = Path(os.path.realpath(target))  # a rename would replace the link itself
-    with temporary_beside(target) as temporary:
-        with _reading(path) as source, told(str(target)):
-            copy(source, temporary, progress)
-        summary = _checked(temporary, path)
-        with told(str(target)):
-            make_durable(temporary)
+    with temporary_sibling(target) as temporary:
+        with _open_snapshot(path) as source, translate_write_errors(str(target)):
+            copy_pages(source, temporary, progress)
+        summary = _verify_copy(temporary, path)
+        with translate_write_errors(str(target)):
+            fsync_path(temporary)
             if force:
                 os.replace(temporary, target)
             else:
                 os.link(temporary, target)  # unlike a rename it never replaces a file
-            make_durable(target.parent)
+            fsync_path(target.parent)
     return summary
 
 
@@ -70,7 +70,7 @@ def _check_target(path: Path, target: Path, force: bool) -> None:
         raise ConfigurationError(f"{target} is a directory: add a file's name to it")
     if target.exists() and not target.is_file():
         raise ConfigurationError(f"{target} is a device, a pipe or a socket: name a file")
-    log_files = {f"{path}{suffix}" for suffix in ("", ".lock", ".members", *BESIDE)}
+    log_files = {f"{path}{suffix}" for suffix in ("", ".lock", ".members", *AUXILIARY_SUFFIXES)}
     if os.path.realpath(target) in log_files:
         raise ConfigurationError(f"{target} belongs to the log itself: name another file")
     if target.exists() and not force:
@@ -78,21 +78,21 @@ def _check_target(path: Path, target: Path, force: bool) -> None:
 
 
 @contextmanager
-def _reading(path: Path) -> Iterator[apsw.Connection]:
+def _open_snapshot(path: Path) -> Iterator[apsw.Connection]:
     """Yield a connection with a read transaction on the log."""
     connection: apsw.Connection | None = None
     try:
         # Opening the first connection and closing the last one write to the file, so both need the
         # lock.
-        with locked(path):
+        with hold_file_lock(path):
             connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
             connection.set_busy_timeout(BUSY_TIMEOUT_MS)
             connection.execute("BEGIN")
-            contents(connection, path)
+            read_summary(connection, path)
         yield connection
     except apsw.Error as error:
         system_errno = 0 if connection is None else connection.system_errno
-        raise explained(error, system_errno, path) from error
+        raise translate_error(error, system_errno, path) from error
     finally:
         if connection is not None:
             _close(connection, path)
@@ -100,18 +100,18 @@ def _reading(path: Path) -> Iterator[apsw.Connection]:
 
 def _close(connection: apsw.Connection, path: Path) -> None:
     try:
-        with locked(path):
+        with hold_file_lock(path):
             connection.close()
     except (LogUnavailable, apsw.Error):
         close_without_checkpoint(connection)
 
 
-def _checked(copied: Path, path: Path) -> Contents:
+def _verify_copy(copied: Path, path: Path) -> LogFileSummary:
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READONLY)
     try:
-        corruption = damage(connection)
+        corruption = find_corruption(connection)
         if corruption:
-            raise damaged(path, corruption)
-        return contents(connection, path)
+            raise damaged_log_error(path, corruption)
+        return read_summary(connection, path)
     finally:
         connection.close(True)

@@ -18,21 +18,21 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.codec import unpack_transaction
 from syncpoint.coordinator.log.sqlite import schema
-from syncpoint.coordinator.log.sqlite.file import identity_of, is_disk_full, version_of
+from syncpoint.coordinator.log.sqlite.file import is_disk_full, read_identity, read_schema_version
 from syncpoint.coordinator.log.sqlite.lock import FileLock
 from syncpoint.coordinator.model import LogId, id_time_ms
 
 LOCK_TIMEOUT_SECONDS = 5.0
-PAGES_AT_ONCE = 1_000
+PAGES_PER_STEP = 1_000
 
-Progress = Callable[[int, int], None]
+PageCopyProgress = Callable[[int, int], None]
 """Callback that receives the number of copied pages and the total."""
 
-BESIDE = ("-wal", "-journal", "-shm")
+AUXILIARY_SUFFIXES = ("-wal", "-journal", "-shm")
 """Suffixes of the auxiliary files that SQLite keeps next to an open database."""
 
 
-class Contents(msgspec.Struct, frozen=True):
+class LogFileSummary(msgspec.Struct, frozen=True):
     """Summary of the contents of a log file.
 
     Attributes:
@@ -47,18 +47,18 @@ class Contents(msgspec.Struct, frozen=True):
     newest_ms: int
 
 
-def contents(connection: apsw.Connection, path: Path) -> Contents:
+def read_summary(connection: apsw.Connection, path: Path) -> LogFileSummary:
     """Summarize a log file. Raises `ConfigurationError` if this release cannot read it."""
-    version = version_of(connection, path)
+    version = read_schema_version(connection, path)
     if version == 0:
         raise ConfigurationError(f"{path} is empty and holds no decision log: name another file")
-    identity = identity_of(connection, path)
+    identity = read_identity(connection, path)
     records, unfinished, newest = connection.execute(
         "SELECT count(*), ifnull(sum(unfinished), 0), max(ifnull(max(id), x''), "
         "(SELECT horizon FROM log)) FROM record"
     ).get
     newest_ms = max(identity.created_ms, id_time_ms(unpack_transaction(newest)))
-    return Contents(identity.id, version, records, unfinished, newest_ms)
+    return LogFileSummary(identity.id, version, records, unfinished, newest_ms)
 
 
 def is_foreign(connection: apsw.Connection) -> bool:
@@ -69,12 +69,12 @@ def is_foreign(connection: apsw.Connection) -> bool:
 
 
 @contextmanager
-def locked(path: Path) -> Iterator[FileLock]:
+def hold_file_lock(path: Path) -> Iterator[FileLock]:
     """Hold the log's file lock, which keeps other Syncpoint processes from opening or writing it.
 
     Raises `LogUnavailable` if another process holds it for too long.
     """
-    with told(f"the lock {path}.lock"):
+    with translate_write_errors(f"the lock {path}.lock"):
         lock = FileLock(path.with_name(path.name + ".lock"))
     try:
         lock.acquire(LOCK_TIMEOUT_SECONDS)
@@ -84,18 +84,18 @@ def locked(path: Path) -> Iterator[FileLock]:
 
 
 @contextmanager
-def temporary_beside(path: Path) -> Iterator[Path]:
+def temporary_sibling(path: Path) -> Iterator[Path]:
     """Yield a new private file next to `path`, and delete it on exit unless it was renamed."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
-    with told(str(path)):
+    with translate_write_errors(str(path)):
         os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     try:
         yield temporary
     finally:
-        remove(temporary, "", *BESIDE)
+        remove_with_suffixes(temporary, "", *AUXILIARY_SUFFIXES)
 
 
-def copy(source: apsw.Connection, target: Path, progress: Progress) -> None:
+def copy_pages(source: apsw.Connection, target: Path, progress: PageCopyProgress) -> None:
     """Copy a snapshot of `source` to a single file without a journal.
 
     An exception from `progress` aborts the copy.
@@ -110,7 +110,7 @@ def copy(source: apsw.Connection, target: Path, progress: Progress) -> None:
         for setting in ("journal_mode = OFF", "synchronous = OFF"):
             connection.execute(f"PRAGMA {setting}")
         with connection.backup("main", source, "main") as backup:
-            while not backup.step(PAGES_AT_ONCE):
+            while not backup.step(PAGES_PER_STEP):
                 progress(backup.page_count - backup.remaining, backup.page_count)
         connection.pragma("journal_mode", "delete")
     except apsw.Error as error:
@@ -121,20 +121,20 @@ def copy(source: apsw.Connection, target: Path, progress: Progress) -> None:
         connection.close(True)
 
 
-def damage(connection: apsw.Connection) -> str:
+def find_corruption(connection: apsw.Connection) -> str:
     """Return the first problem that `PRAGMA integrity_check` finds, or an empty string."""
     result = connection.pragma("integrity_check", 1)
     return "" if result == "ok" else str(result)
 
 
-def remove(path: Path, *suffixes: str) -> None:
+def remove_with_suffixes(path: Path, *suffixes: str) -> None:
     """Delete the files named `path` plus each suffix, if they exist."""
     for suffix in suffixes:
         path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
 @contextmanager
-def told(subject: str) -> Iterator[None]:
+def translate_write_errors(subject: str) -> Iterator[None]:
     """Convert an `OSError` into a `ConfigurationError` about `subject`."""
     try:
         yield

@@ -22,17 +22,17 @@ from syncpoint.coordinator.log.lowered_horizon import METADATA_NAME
 from syncpoint.coordinator.log.sqlite import schema
 from syncpoint.coordinator.log.sqlite.mounts import network_file_system
 from syncpoint.coordinator.model import LogId, TransactionId, id_floor
-from syncpoint.coordinator.runtime.files import make_durable
+from syncpoint.coordinator.runtime.files import fsync_path
 
 BUSY_TIMEOUT_MS = 5_000
-PREPARED_STATEMENTS_MAX = 256
+MAX_PREPARED_STATEMENTS = 256
 
-QUICK_CHECK_BYTES_MAX = 16 * 1024 * 1024
+MAX_QUICK_CHECK_BYTES = 16 * 1024 * 1024
 """Files up to this size are fully checked on opening, which takes 0.1 s. Checking a larger one
 would block other processes, so its corruption is detected when a page is read.
 """
 
-INDEXED_PAGES_MAX = 16_384
+MAX_PAGES_TO_INDEX = 16_384
 """A 0.1.0 file with up to this many used pages (64 MB) gets its missing index on opening. Indexing
 a larger one would block other processes.
 """
@@ -41,18 +41,18 @@ _DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _LOST_AFTER_FSYNC = frozenset({apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC})
 
 
-ON_A_DISK = (
+LOCAL_DISK_HINT = (
     "put it on a local disk of this machine (of a container: on a volume), or use a log that is "
     "meant for several machines: etcd://HOST:2379/NAME"
 )
 
 
-def on_network(kind: str) -> str:
+def describe_network_file_system(kind: str) -> str:
     """Describe the risk of a network file system, for use in a message."""
     return f"on a network file system ({kind}), where neither locks nor fsync can be relied on"
 
 
-def perhaps_on_network(kind: str) -> str:
+def describe_unknown_file_system(kind: str) -> str:
     """Describe the risk of an unrecognized FUSE file system, for use in a message."""
     return (
         f"on a file system that another program serves ({kind}): if that is on a network, neither "
@@ -60,16 +60,20 @@ def perhaps_on_network(kind: str) -> str:
     )
 
 
-def check_place(path: Path) -> None:
+def check_location(path: Path) -> None:
     """Raise `ConfigurationError` if the path cannot hold a log. Creates nothing."""
     directory = path.parent
     if not directory.is_dir():
-        raise refuse(path, f"there is no directory {directory}", "create it, or correct the path")
+        raise unusable_log_error(
+            path, f"there is no directory {directory}", "create it, or correct the path"
+        )
     if path.is_dir():
-        raise refuse(path, "it is a directory", "add the name of a file to the path")
+        raise unusable_log_error(path, "it is a directory", "add the name of a file to the path")
     kind = network_file_system(path)
     if kind is not None:
-        raise refuse(path, f"it is {on_network(kind)}", ON_A_DISK)
+        raise unusable_log_error(
+            path, f"it is {describe_network_file_system(kind)}", LOCAL_DISK_HINT
+        )
 
 
 def open_file(path: Path, noted: str = "") -> tuple[apsw.Connection, LogIdentity]:
@@ -83,33 +87,33 @@ def open_file(path: Path, noted: str = "") -> tuple[apsw.Connection, LogIdentity
         connection = apsw.Connection(
             os.fspath(path),
             flags=apsw.SQLITE_OPEN_READWRITE,
-            statementcachesize=PREPARED_STATEMENTS_MAX,
+            statementcachesize=MAX_PREPARED_STATEMENTS,
         )
         identity = _prepare(connection, path)
         horizon = unpack_transaction(connection.execute("SELECT horizon FROM log").get)
-        if is_older_copy(identity.id, horizon, applicable_note(path, noted)):
-            raise refuse(path, OLDER_COPY, restore_older_copy(path))
+        if is_stale_copy(identity.id, horizon, applicable_note(path, noted)):
+            raise unusable_log_error(path, STALE_COPY_MESSAGE, stale_copy_hint(path))
     except BaseException as error:
         system_errno = 0
         if connection is not None:
             system_errno = connection.system_errno
             close_without_checkpoint(connection)
         if isinstance(error, apsw.Error):
-            raise explained(error, system_errno, path) from error
+            raise translate_error(error, system_errno, path) from error
         raise
     if created:
-        make_durable(path.parent)
+        fsync_path(path.parent)
     return connection, identity
 
 
 REPLACED = "replaced "
-OLDER_COPY = (
+STALE_COPY_MESSAGE = (
     "it is an older copy of the log that was here, and lacks the decisions made since: they could "
     "be made again, and differently"
 )
 
 
-def restore_older_copy(path: Path) -> str:
+def stale_copy_hint(path: Path) -> str:
     """Return the commands that restore a stale copy without allowing decisions to be remade."""
     return (
         f"end all its processes; if the newer file is lost, `mv {path} {path}.older`, then "
@@ -117,7 +121,7 @@ def restore_older_copy(path: Path) -> str:
     )
 
 
-def note_of(log: LogId, horizon: TransactionId) -> str:
+def format_note(log: LogId, horizon: TransactionId) -> str:
     """Format the note for the lock file. All such notes have the same length."""
     return f"{log} {horizon}\n"
 
@@ -127,7 +131,7 @@ def replaced_note(log: LogId, horizon: TransactionId, inode: int) -> str:
 
     The suffix sorts after the horizon itself, so every release refuses a copy with that horizon.
     """
-    return f"{note_of(log, horizon)}{REPLACED}{inode}"
+    return f"{format_note(log, horizon)}{REPLACED}{inode}"
 
 
 def applicable_note(path: Path, noted: str) -> str:
@@ -136,7 +140,7 @@ def applicable_note(path: Path, noted: str) -> str:
     return note if inode and inode == str(path.stat().st_ino) else noted
 
 
-def is_older_copy(log: LogId, horizon: TransactionId, noted: str) -> bool:
+def is_stale_copy(log: LogId, horizon: TransactionId, noted: str) -> bool:
     """Return whether the note has a higher horizon for this log, which proves a stale copy."""
     known, _, highest = noted.strip().partition(" ")
     return known == log and highest > horizon
@@ -165,7 +169,7 @@ def is_disk_full(error: apsw.Error, system_errno: int) -> bool:
     )
 
 
-def is_definite(error: apsw.Error) -> bool:
+def is_certainly_uncommitted(error: apsw.Error) -> bool:
     """Return whether a disk-full error proves that the transaction did not commit.
 
     The transaction's last page commits it. That page may be written even though a write to SQLite's
@@ -188,7 +192,7 @@ def _create(path: Path) -> bool:
     except FileExistsError:
         return False
     except OSError as error:
-        raise refuse(
+        raise unusable_log_error(
             path, f"it cannot be created: {error.strerror}", "fix that, or choose another path"
         ) from error
     # No connection of this process has the new file open, so closing it drops no locks.
@@ -199,10 +203,14 @@ def _create(path: Path) -> bool:
 def _prepare(connection: apsw.Connection, path: Path) -> LogIdentity:
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)
     if connection.readonly("main"):
-        raise refuse(path, "it can only be read", "give this user permission to write it")
-    version = version_of(connection, path)
+        raise unusable_log_error(
+            path, "it can only be read", "give this user permission to write it"
+        )
+    version = read_schema_version(connection, path)
     if connection.pragma("journal_mode", "wal") != "wal":
-        raise refuse(path, "its file system allows no write-ahead log", "put it on a local disk")
+        raise unusable_log_error(
+            path, "its file system allows no write-ahead log", "put it on a local disk"
+        )
     # fullfsync is for macOS, whose fsync does not reach the disk.
     for setting in ("synchronous = FULL", "fullfsync = ON", "trusted_schema = OFF"):
         connection.execute(f"PRAGMA {setting}")
@@ -210,36 +218,36 @@ def _prepare(connection: apsw.Connection, path: Path) -> LogIdentity:
     connection.wal_autocheckpoint(0)
     if version == 0:
         _create_tables(connection)
-    _checkpoint_whole(connection, path)
-    if path.stat().st_size <= QUICK_CHECK_BYTES_MAX:
+    _checkpoint_fully(connection, path)
+    if path.stat().st_size <= MAX_QUICK_CHECK_BYTES:
         result = connection.pragma("quick_check", 1)
         if result != "ok":
-            raise damaged(path, str(result))
-    connection.execute(schema.BESIDE)
+            raise damaged_log_error(path, str(result))
+    connection.execute(schema.METADATA_TABLE)
     if not connection.table_exists("main", "saga_id"):
-        connection.execute(f"BEGIN IMMEDIATE; {schema.IDS} COMMIT")
-    if connection.pragma("page_count") - connection.pragma("freelist_count") <= INDEXED_PAGES_MAX:
-        connection.execute(schema.FINISHED)
-    return identity_of(connection, path)
+        connection.execute(f"BEGIN IMMEDIATE; {schema.TOMBSTONE_TABLE} COMMIT")
+    if connection.pragma("page_count") - connection.pragma("freelist_count") <= MAX_PAGES_TO_INDEX:
+        connection.execute(schema.FINISHED_INDEX)
+    return read_identity(connection, path)
 
 
-def identity_of(connection: apsw.Connection, path: Path) -> LogIdentity:
+def read_identity(connection: apsw.Connection, path: Path) -> LogIdentity:
     """Read the log's identity. Raises `ConfigurationError` if its row is damaged."""
     row = connection.execute("SELECT id, created_ms, horizon FROM log").get
     if row is None:
-        raise damaged(path, "the row that holds the log's id is missing")
+        raise damaged_log_error(path, "the row that holds the log's id is missing")
     identity, created_ms, horizon = row
     try:
         unpack_transaction(horizon)
     except (TypeError, ValueError) as error:
-        raise damaged(path, f"its horizon cannot be read: {error}") from error
+        raise damaged_log_error(path, f"its horizon cannot be read: {error}") from error
     former_ms = None
     if connection.table_exists("main", "past"):
         former_ms = connection.execute("SELECT past FROM past WHERE name = ?", (METADATA_NAME,)).get
     return LogIdentity(LogId(identity), created_ms, int(former_ms or 0))
 
 
-def version_of(connection: apsw.Connection, path: Path) -> int:
+def read_schema_version(connection: apsw.Connection, path: Path) -> int:
     """Return the schema version, or 0 for an empty file. Writes nothing.
 
     Raises `ConfigurationError` if the file is not a log that this release can read.
@@ -250,22 +258,24 @@ def version_of(connection: apsw.Connection, path: Path) -> int:
     if application == version == tables == 0:
         return 0
     if application != schema.APPLICATION_ID:
-        raise refuse(
+        raise unusable_log_error(
             path, "it is the SQLite database of another application", "choose another path"
         )
-    if version == schema.MOVED:
-        raise refuse(path, "it was copied to another place", "name that one in the log's URL")
+    if version == schema.MOVED_VERSION:
+        raise unusable_log_error(
+            path, "it was copied to another place", "name that one in the log's URL"
+        )
     if version > schema.VERSION:
-        raise refuse(
+        raise unusable_log_error(
             path,
             f"its tables have version {version}, made by a newer version of Syncpoint, and this "
             f"one reads version {schema.VERSION}",
             "upgrade Syncpoint here as well",
         )
     if version < 1:
-        raise damaged(path, f"its tables have version {version}, which never existed")
+        raise damaged_log_error(path, f"its tables have version {version}, which never existed")
     if version < schema.VERSION:
-        raise refuse(
+        raise unusable_log_error(
             path,
             f"its tables have version {version}, made before the first release of Syncpoint",
             "choose another path",
@@ -286,7 +296,7 @@ def _create_tables(connection: apsw.Connection) -> None:
         )
 
 
-def _checkpoint_whole(connection: apsw.Connection, path: Path) -> None:
+def _checkpoint_fully(connection: apsw.Connection, path: Path) -> None:
     """Copy and fsync every frame of the write-ahead log into the main file.
 
     After a failed fsync, a frame may be readable although it is only in memory, so nothing is
@@ -299,42 +309,46 @@ def _checkpoint_whole(connection: apsw.Connection, path: Path) -> None:
     except apsw.BusyError as error:
         frames, copied = connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_PASSIVE)
         if frames != copied:
-            raise refuse(
+            raise unusable_log_error(
                 path,
                 "another program is still reading it, so that it cannot be checked",
                 "end that program (a shell, a backup) and try again",
             ) from error
 
 
-def explained(error: apsw.Error, system_errno: int, path: Path) -> ConfigurationError:
+def translate_error(error: apsw.Error, system_errno: int, path: Path) -> ConfigurationError:
     """Convert an SQLite error into a `ConfigurationError` with the cause and the fix."""
     if is_disk_full(error, system_errno):
-        return refuse(path, "its disk is full", "make space")
+        return unusable_log_error(path, "its disk is full", "make space")
     if isinstance(error, apsw.NotADBError):
-        return refuse(
+        return unusable_log_error(
             path,
             "it is not an SQLite database",
             "choose another path, or restore a backup if this was one: `syncpoint log restore FILE "
             "--force`",
         )
     if isinstance(error, apsw.CorruptError):
-        return damaged(path, str(error))
+        return damaged_log_error(path, str(error))
     if isinstance(error, apsw.ReadOnlyError | apsw.CantOpenError | apsw.PermissionsError):
         reason = f" ({os.strerror(system_errno)})" if system_errno else ""
-        return refuse(
+        return unusable_log_error(
             path,
             f"it cannot be opened for writing{reason}",
             "give this user permission to write the file and its directory, where SQLite keeps "
             "two auxiliary files",
         )
     if isinstance(error, apsw.BusyError):
-        return refuse(path, "another program holds a lock on it", "end that program and try again")
-    return refuse(path, f"SQLite says: {error}", "check its disk, or restore it from a backup")
+        return unusable_log_error(
+            path, "another program holds a lock on it", "end that program and try again"
+        )
+    return unusable_log_error(
+        path, f"SQLite says: {error}", "check its disk, or restore it from a backup"
+    )
 
 
-def damaged(path: Path, detail: str) -> ConfigurationError:
+def damaged_log_error(path: Path, detail: str) -> ConfigurationError:
     """Build the error for a corrupt log file."""
-    return refuse(
+    return unusable_log_error(
         path,
         f"it is damaged: {one_line(detail)}",
         "end all its processes, and restore a backup: `syncpoint log restore FILE --force` keeps "
@@ -342,6 +356,6 @@ def damaged(path: Path, detail: str) -> ConfigurationError:
     )
 
 
-def refuse(path: Path, problem: str, fix: str) -> ConfigurationError:
+def unusable_log_error(path: Path, problem: str, fix: str) -> ConfigurationError:
     """Build the standard error for a log file that cannot be used."""
     return ConfigurationError(f"the decision log {path} cannot be used: {problem}; {fix}")

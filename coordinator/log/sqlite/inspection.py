@@ -19,22 +19,22 @@ import msgspec
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.codec import unpack_transaction
-from syncpoint.coordinator.log.findings import must, of_clock, of_unfinished
+from syncpoint.coordinator.log.findings import check_clock, check_unfinished, must_change
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.log.sqlite import schema
 from syncpoint.coordinator.log.sqlite.file import (
     BUSY_TIMEOUT_MS,
-    OLDER_COPY,
-    ON_A_DISK,
+    LOCAL_DISK_HINT,
+    STALE_COPY_MESSAGE,
     applicable_note,
     close_without_checkpoint,
-    is_older_copy,
-    on_network,
-    perhaps_on_network,
-    restore_older_copy,
+    describe_network_file_system,
+    describe_unknown_file_system,
+    is_stale_copy,
+    stale_copy_hint,
 )
 from syncpoint.coordinator.log.sqlite.mounts import (
-    file_system_of,
+    find_file_system_type,
     network_file_system,
     unknown_file_system,
 )
@@ -42,38 +42,46 @@ from syncpoint.coordinator.model import LogId
 from syncpoint.coordinator.participant import Finding, Level, LogCheck
 
 MEGABYTE = 1024 * 1024
-FREE_MEGABYTES_MIN = 64
-FREE_MEGABYTES_GOOD = 1024
+MIN_FREE_MEGABYTES = 64
+RECOMMENDED_FREE_MEGABYTES = 1024
 
-_HEADER_OF_WRITE_AHEAD = b"\2\2"
+_WAL_HEADER_BYTES = b"\2\2"
 _IN_MEMORY = frozenset({"tmpfs", "ramfs"})
-_ANOTHER_PATH = "name another path in the log's url"
+_OTHER_PATH_HINT = "name another path in the log's url"
 
 
-def inspect(path: Path, settings: Settings) -> LogCheck:
+def check_log(path: Path, settings: Settings) -> LogCheck:
     """Check the log at an absolute path without opening it for writing. Blocks."""
     directory = path.parent
     if not directory.is_dir():
         message = f"there is no directory {directory}"
-        return LogCheck(None, [must("place", message, f"create it, or {_ANOTHER_PATH}")])
+        return LogCheck(None, [must_change("place", message, f"create it, or {_OTHER_PATH_HINT}")])
     if path.is_dir():
-        return LogCheck(None, [must("place", f"{path} is a directory", "add a file's name to it")])
-    findings = [_place(path), _rights(path), _space(directory)]
+        return LogCheck(
+            None, [must_change("place", f"{path} is a directory", "add a file's name to it")]
+        )
+    findings = [_check_file_system(path), _check_permissions(path), _check_space(directory)]
     if not path.exists():
         message = f"{path} is not there yet: the first process that opens it creates it"
         return LogCheck(None, [*findings, Finding("file", Level.OK, message)])
-    log, contents = _inside(path, settings)
+    log, contents = _check_file(path, settings)
     return LogCheck(log, findings + contents)
 
 
-def _place(path: Path) -> Finding:
+def _check_file_system(path: Path) -> Finding:
     kind = network_file_system(path)
     if kind is not None:
-        return must("place", f"{path} is {on_network(kind)}", ON_A_DISK)
+        return must_change(
+            "place", f"{path} is {describe_network_file_system(kind)}", LOCAL_DISK_HINT
+        )
     if (kind := unknown_file_system(path)) is not None:
-        return Finding("place", Level.NOTE, f"{path} is {perhaps_on_network(kind)}", ON_A_DISK)
+        return Finding(
+            "place", Level.NOTE, f"{path} is {describe_unknown_file_system(kind)}", LOCAL_DISK_HINT
+        )
     with suppress(OSError):
-        kind = file_system_of(os.path.realpath(path), Path("/proc/self/mountinfo").read_text())
+        kind = find_file_system_type(
+            os.path.realpath(path), Path("/proc/self/mountinfo").read_text()
+        )
     if kind in _IN_MEMORY:
         return Finding(
             "place",
@@ -84,7 +92,7 @@ def _place(path: Path) -> Finding:
     return Finding("place", Level.OK, f"{path}, on this machine" + (f" ({kind})" if kind else ""))
 
 
-def _rights(path: Path) -> Finding:
+def _check_permissions(path: Path) -> Finding:
     """Check the current user's permissions. The service may run as another user."""
     user = _user_name(os.geteuid())
     auxiliary = [
@@ -95,7 +103,7 @@ def _rights(path: Path) -> Finding:
         unwritable.append(path.parent)
     if unwritable:
         paths = ", ".join(str(file) for file in unwritable)
-        return must(
+        return must_change(
             "rights",
             f"user {user} may not write {paths}",
             "run the check as the service's user; if it is that user, give it permission to "
@@ -107,36 +115,36 @@ def _rights(path: Path) -> Finding:
     return Finding("rights", Level.OK, message)
 
 
-def _space(directory: Path) -> Finding:
+def _check_space(directory: Path) -> Finding:
     status = os.statvfs(directory)
     free = status.f_bavail * status.f_frsize // MEGABYTE
     message = f"{free} MB are free on its disk"
-    if free < FREE_MEGABYTES_MIN:
-        return must("space", f"{message}: without space nothing can commit", "make space")
-    if free < FREE_MEGABYTES_GOOD:
+    if free < MIN_FREE_MEGABYTES:
+        return must_change("space", f"{message}: without space nothing can commit", "make space")
+    if free < RECOMMENDED_FREE_MEGABYTES:
         return Finding("space", Level.NOTE, message, "make space before it is used up")
     return Finding("space", Level.OK, message)
 
 
-def _inside(path: Path, settings: Settings) -> tuple[LogId | None, list[Finding]]:
+def _check_file(path: Path, settings: Settings) -> tuple[LogId | None, list[Finding]]:
     try:
-        before = _state(path)
+        before = _read_file_state(path)
         if not before.in_use:
             # A normal reader would leave a write-ahead log behind. Without one, the main file is
             # complete.
-            result = _look(path, settings, immutable=True)
-            if _state(path) == before:
+            result = _check_snapshot(path, settings, immutable=True)
+            if _read_file_state(path) == before:
                 return result
-        return _look(path, settings, immutable=False)
+        return _check_snapshot(path, settings, immutable=False)
     except apsw.NotADBError:
-        return None, [must("file", f"{path} is not an SQLite database", _ANOTHER_PATH)]
+        return None, [must_change("file", f"{path} is not an SQLite database", _OTHER_PATH_HINT)]
     except apsw.Error as error:
         message = f"{path} cannot be read: {error}"
         fix = "give this user permission to read and write it; else restore it from a backup"
-        return None, [must("file", message, fix)]
+        return None, [must_change("file", message, fix)]
 
 
-class _State(msgspec.Struct, frozen=True):
+class _FileState(msgspec.Struct, frozen=True):
     """File attributes that change when any process opens or writes the log."""
 
     in_use: bool
@@ -144,25 +152,27 @@ class _State(msgspec.Struct, frozen=True):
     written_ns: int
 
 
-def _state(path: Path) -> _State:
+def _read_file_state(path: Path) -> _FileState:
     status = path.stat()
     in_use = path.with_name(path.name + "-wal").exists()
-    return _State(in_use, status.st_size, status.st_mtime_ns)
+    return _FileState(in_use, status.st_size, status.st_mtime_ns)
 
 
-def _look(path: Path, settings: Settings, *, immutable: bool) -> tuple[LogId | None, list[Finding]]:
+def _check_snapshot(
+    path: Path, settings: Settings, *, immutable: bool
+) -> tuple[LogId | None, list[Finding]]:
     url = f"file:{quote(os.fspath(path))}" + ("?immutable=1" if immutable else "")
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     connection = apsw.Connection(url, flags=flags)
     try:
         connection.set_busy_timeout(BUSY_TIMEOUT_MS)
         connection.execute("BEGIN")  # read everything from one snapshot
-        return _read(connection, path, settings)
+        return _check_tables(connection, path, settings)
     finally:
         close_without_checkpoint(connection)
 
 
-def _read(
+def _check_tables(
     connection: apsw.Connection, path: Path, settings: Settings
 ) -> tuple[LogId | None, list[Finding]]:
     application = connection.pragma("application_id")
@@ -173,35 +183,35 @@ def _read(
         return None, [Finding("file", Level.OK, message)]
     if application != schema.APPLICATION_ID:
         message = f"{path} is the SQLite database of another application"
-        return None, [must("file", message, _ANOTHER_PATH)]
+        return None, [must_change("file", message, _OTHER_PATH_HINT)]
     if version != schema.VERSION:
         message = f"its tables have version {version}, and this program reads {schema.VERSION}"
         is_newer = version > schema.VERSION
-        fix = "run the version of Syncpoint that wrote it" if is_newer else _ANOTHER_PATH
-        return None, [must("file", message, fix)]
+        fix = "run the version of Syncpoint that wrote it" if is_newer else _OTHER_PATH_HINT
+        return None, [must_change("file", message, fix)]
     row = connection.execute("SELECT id, horizon FROM log").get
     if row is None:
         message = "it is damaged: the row that holds the log's id is missing"
-        return None, [must("file", message, "restore it from a backup")]
+        return None, [must_change("file", message, "restore it from a backup")]
     identity, horizon = row
     file = Finding("file", Level.OK, f"decision log {identity}, version {version} of its tables")
     with suppress(OSError):
         noted = path.with_name(path.name + ".lock").read_text(errors="replace")
-        if is_older_copy(identity, unpack_transaction(horizon), applicable_note(path, noted)):
-            file = must("file", f"{path}: {OLDER_COPY}", restore_older_copy(path))
+        if is_stale_copy(identity, unpack_transaction(horizon), applicable_note(path, noted)):
+            file = must_change("file", f"{path}: {STALE_COPY_MESSAGE}", stale_copy_hint(path))
     findings = [
         file,
-        _durability(connection),
-        *of_clock(unpack_transaction(horizon)),
-        *_unfinished(connection, settings),
+        _check_durability(connection),
+        *check_clock(unpack_transaction(horizon)),
+        *_check_unfinished_records(connection, settings),
     ]
     return LogId(identity), findings
 
 
-def _durability(connection: apsw.Connection) -> Finding:
+def _check_durability(connection: apsw.Connection) -> Finding:
     # `PRAGMA journal_mode` is wrong for a file opened as immutable, so read the header.
     _, header = connection.read("main", 0, 0, 100)
-    if header[18:20] != _HEADER_OF_WRITE_AHEAD:
+    if header[18:20] != _WAL_HEADER_BYTES:
         return Finding(
             "durability",
             Level.NOTE,
@@ -212,7 +222,7 @@ def _durability(connection: apsw.Connection) -> Finding:
     return Finding("durability", Level.OK, message)
 
 
-def _unfinished(connection: apsw.Connection, settings: Settings) -> Iterator[Finding]:
+def _check_unfinished_records(connection: apsw.Connection, settings: Settings) -> Iterator[Finding]:
     count, oldest = connection.execute(
         "SELECT count(*), min(id) FROM record WHERE unfinished = 1"
     ).get
@@ -220,7 +230,7 @@ def _unfinished(connection: apsw.Connection, settings: Settings) -> Iterator[Fin
     incidents = [Incident(gid, name, None, evidence, ms) for gid, name, evidence, ms in rows]
     if connection.table_exists("main", "past"):
         incidents += pending_promotions(dict(connection.execute("SELECT name, past FROM past")))
-    return of_unfinished(
+    return check_unfinished(
         count, None if oldest is None else unpack_transaction(oldest), incidents, settings
     )
 

@@ -10,15 +10,15 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.log.rows import Insertion
-from syncpoint.coordinator.log.sqlite.batched_writes import Rows
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.rows import EncodedProposal
+from syncpoint.coordinator.log.sqlite.batched_writes import BulkPlan
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 
-Work = Insertion | Callable[[Store], object] | None
+WriterOperation = EncodedProposal | Callable[[SQLiteStore], object] | None
 """A proposal, a function of the store, or None to open the file."""
 
 
-class Job(msgspec.Struct, frozen=True):
+class WriterJob(msgspec.Struct, frozen=True):
     """An operation and the future of its caller.
 
     Attributes:
@@ -27,12 +27,12 @@ class Job(msgspec.Struct, frozen=True):
     """
 
     future: asyncio.Future[Any]
-    work: Work
+    operation: WriterOperation
     writes: bool
-    read: Callable[[Any], Any] | None = None
+    convert: Callable[[Any], Any] | None = None
 
 
-class Batch(msgspec.Struct, frozen=True):
+class WriterBatch(msgspec.Struct, frozen=True):
     """Jobs that share one SQLite transaction.
 
     Attributes:
@@ -41,56 +41,56 @@ class Batch(msgspec.Struct, frozen=True):
     """
 
     loop: asyncio.AbstractEventLoop
-    jobs: Sequence[Job]
-    rows: Rows | None
-    answered: Callable[[Batch, Sequence[object]], None]
+    jobs: Sequence[WriterJob]
+    rows: BulkPlan | None
+    on_done: Callable[[WriterBatch, Sequence[object]], None]
 
 
-class Failed(msgspec.Struct, frozen=True):
+class JobFailure(msgspec.Struct, frozen=True):
     """The outcome of a job that raised."""
 
     error: Exception
 
 
-def unavailable(reason: str, cause: BaseException | None) -> Failed:
+def unavailable_failure(reason: str, cause: BaseException | None) -> JobFailure:
     """Build a failure with a new `LogUnavailable`, because each caller adds a traceback to it."""
-    return _failed(LogUnavailable(reason), cause)
+    return _failure_with_cause(LogUnavailable(reason), cause)
 
 
-def full(reason: str, cause: BaseException, *, nothing_written: bool) -> Failed:
+def disk_full_failure(reason: str, cause: BaseException, *, nothing_written: bool) -> JobFailure:
     """Build a failure with a new `LogFull`."""
     error = LogFull(reason)
     error.nothing_written = nothing_written
-    return _failed(error, cause)
+    return _failure_with_cause(error, cause)
 
 
-def _failed(error: Exception, cause: BaseException | None) -> Failed:
+def _failure_with_cause(error: Exception, cause: BaseException | None) -> JobFailure:
     error.__cause__ = cause
-    return Failed(error)
+    return JobFailure(error)
 
 
-def refused(error: Exception) -> asyncio.Future[Any]:
+def failed_future(error: Exception) -> asyncio.Future[Any]:
     """Return a future that has failed with `error`, for a request that is never queued."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     future.set_exception(error)
     return future
 
 
-def deliver(batch: Batch, outcomes: Sequence[object]) -> None:
+def deliver_outcomes(batch: WriterBatch, outcomes: Sequence[object]) -> None:
     """Pass a batch's outcomes from the writer thread to the batch's event loop."""
     with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
-        batch.loop.call_soon_threadsafe(batch.answered, batch, outcomes)
+        batch.loop.call_soon_threadsafe(batch.on_done, batch, outcomes)
 
 
-def settle(job: Job, outcome: object) -> None:
+def complete_job(job: WriterJob, outcome: object) -> None:
     """Set the result or exception of a job's future. Must be called on its event loop."""
     future = job.future
     if future.done():
         return  # its caller was cancelled
-    if isinstance(outcome, Failed):
+    if isinstance(outcome, JobFailure):
         future.set_exception(outcome.error)
         return
     try:
-        future.set_result(outcome if job.read is None else job.read(outcome))
+        future.set_result(outcome if job.convert is None else job.convert(outcome))
     except Exception as error:
         future.set_exception(error)

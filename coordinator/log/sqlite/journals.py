@@ -11,11 +11,15 @@ import apsw
 
 from syncpoint.coordinator.log.base import ClaimHeld
 from syncpoint.coordinator.log.codec import pack_transaction, unpack_transaction
-from syncpoint.coordinator.log.journal import STEPS, Keep, SagaPage, SagaRun
-from syncpoint.coordinator.log.saga_register import another_saga, out_of_turn, undecided
+from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
+from syncpoint.coordinator.log.saga_register import (
+    out_of_sequence_error,
+    run_conflict_error,
+    undecided_start_error,
+)
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 
-_RUN = """
+_SELECT_RUNS = """
 SELECT run, id, definition, body, ended_ms,
     (SELECT ifnull(max(number) + 1, 0) FROM entry WHERE entry.run = saga.run) FROM saga
 """
@@ -33,7 +37,7 @@ def pack_run(run: RunId) -> bytes:
     return pack_transaction(TransactionId(run))
 
 
-class Journals:
+class SQLiteJournals:
     """Access to the journal tables through the store's connection."""
 
     def __init__(self, connection: apsw.Connection) -> None:
@@ -52,11 +56,11 @@ class Journals:
         if not awaited:
             tombstone = self.find_forgotten(start.saga)
             if tombstone is None:
-                raise another_saga(start)
+                raise run_conflict_error(start)
             return tombstone
         if awaited[0] is not None:
-            raise undecided(start.saga, unpack_transaction(awaited[0]))
-        return self._shown("WHERE id = ?", (start.saga,))[0]
+            raise undecided_start_error(start.saga, unpack_transaction(awaited[0]))
+        return self._select_runs("WHERE id = ?", (start.saga,))[0]
 
     def _insert(self, start: SagaStart, awaits: bytes | None, ended_ms: int | None = None) -> bool:
         """Insert a start record. Return False if its saga id or run id is taken."""
@@ -65,8 +69,8 @@ class Journals:
         self._connection.execute(_INSERT, values)
         return self._connection.changes() == 1
 
-    def _shown(self, clause: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
-        rows = self._connection.execute(f"{_RUN} {clause}", values)
+    def _select_runs(self, clause: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
+        rows = self._connection.execute(f"{_SELECT_RUNS} {clause}", values)
         return [
             SagaRun(SagaStart(saga, _unpack_run(run), definition, body), entries, ended_ms)
             for run, saga, definition, body, ended_ms, entries in rows
@@ -75,22 +79,22 @@ class Journals:
     def append(self, run: bytes, number: int, entry: bytes, ended_ms: int | None) -> bytes | None:
         self._connection.execute(_APPEND, (run, number, entry))
         if self._connection.changes() == 0:
-            return self._standing(run, number)
+            return self._read_existing_entry(run, number)
         if ended_ms is not None:
             self._connection.execute("UPDATE saga SET ended_ms = ? WHERE run = ?", (ended_ms, run))
         return entry
 
-    def _standing(self, run: bytes, number: int) -> bytes | None:
+    def _read_existing_entry(self, run: bytes, number: int) -> bytes | None:
         """After a failed append, return the stored entry, or None if there is no run.
 
         Raises `ProtocolError` if the entry is out of sequence.
         """
-        runs = self._shown("WHERE run = ? AND awaits IS NULL", (run,))
+        runs = self._select_runs("WHERE run = ? AND awaits IS NULL", (run,))
         if not runs:
             return None
         entries = self.entries(run, number, 1)
         if not entries:
-            raise out_of_turn(number, runs[0])
+            raise out_of_sequence_error(number, runs[0])
         return entries[0]
 
     def entries(self, run: bytes, first: int, limit: int) -> tuple[bytes, ...]:
@@ -104,12 +108,12 @@ class Journals:
         return tuple(run for run, number in runs.items() if self.entries(pack_run(run), number, 1))
 
     def find(self, saga: str) -> SagaRun | None:
-        runs = self._shown("WHERE id = ? AND awaits IS NULL", (saga,))
+        runs = self._select_runs("WHERE id = ? AND awaits IS NULL", (saga,))
         return runs[0] if runs else None
 
     def page(self, after: bytes, limit: int, *, unended_only: bool) -> SagaPage:
         clause = "AND ended_ms IS NULL" if unended_only else ""
-        runs = self._shown(
+        runs = self._select_runs(
             f"WHERE run > ? AND awaits IS NULL {clause} ORDER BY run LIMIT ?", (after, limit + 1)
         )
         more = len(runs) > limit and limit > 0
@@ -119,8 +123,8 @@ class Journals:
         run = self._connection.execute("SELECT min(run) FROM saga").get
         return None if run is None else _unpack_run(run)
 
-    def forget(self, limit: int, ended_before_ms: int, keep: Keep | None) -> int:
-        runs = self._shown(
+    def forget(self, limit: int, ended_before_ms: int, keep: TombstoneFactory | None) -> int:
+        runs = self._select_runs(
             "WHERE ended_ms < ? ORDER BY ended_ms, run LIMIT ?", (ended_before_ms, limit)
         )
         for saga_run in runs:
@@ -142,7 +146,7 @@ class Journals:
                 )
             self._connection.execute(
                 "DELETE FROM claim WHERE space = ? AND key > ? AND key < ?",
-                (STEPS, f"{name}/", f"{name}0"),  # the character after the slash
+                (STEP_CLAIM_SPACE, f"{name}/", f"{name}0"),  # the character after the slash
             )
         return len(runs)
 
@@ -165,7 +169,7 @@ class Journals:
 
     # Sagas that a transaction starts.
 
-    def taken(self, starts: Sequence[SagaStart]) -> ClaimHeld | None:
+    def find_conflict(self, starts: Sequence[SagaStart]) -> ClaimHeld | None:
         """Return the first conflict with an existing saga id or run id, if any."""
         for start in starts:
             holder = self._connection.execute(

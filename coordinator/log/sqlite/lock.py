@@ -16,10 +16,10 @@ from pathlib import Path
 
 from syncpoint.coordinator.errors import LogUnavailable
 
-_FIRST_PAUSE_SECONDS = 0.0001
-_LONGEST_PAUSE_SECONDS = 0.001
-NOTE_BYTES_MOST = 100
-_TICK_MOST_NS = 3_000_000_000
+_INITIAL_BACKOFF = 0.0001
+_MAX_BACKOFF = 0.001
+MAX_NOTE_BYTES = 100
+_MAX_MTIME_RESOLUTION_NS = 3_000_000_000
 """Upper bound of the timestamp resolution of file systems. Most have a few milliseconds."""
 
 
@@ -30,7 +30,7 @@ class FileLock:
         """Open or create the lock file, which is never removed. Raises `OSError`."""
         self.path = path
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self.identity = _identity(os.fstat(self._descriptor))
+        self.identity = _file_identity(os.fstat(self._descriptor))
 
     def acquire(self, timeout_seconds: float) -> None:
         """Wait for the lock. Raises `LogUnavailable` after `timeout_seconds`.
@@ -38,7 +38,7 @@ class FileLock:
         This polls because a blocking `flock` has no timeout, so one stopped process would block all
         others indefinitely.
         """
-        backoff = _FIRST_PAUSE_SECONDS
+        backoff = _INITIAL_BACKOFF
         deadline = 0.0
         while True:
             try:
@@ -52,7 +52,7 @@ class FileLock:
                         "stopped or its disk may hang"
                     ) from None
                 time.sleep(backoff)
-                backoff = min(backoff * 1.5, _LONGEST_PAUSE_SECONDS)
+                backoff = min(backoff * 1.5, _MAX_BACKOFF)
             except OSError as error:
                 raise LogUnavailable(f"{self.path} cannot be locked: {error}") from error
             else:
@@ -62,7 +62,7 @@ class FileLock:
         """Release the lock."""
         fcntl.flock(self._descriptor, fcntl.LOCK_UN)
 
-    def note(self, horizon: str) -> None:
+    def write_note(self, horizon: str) -> None:
         """Store a note in the lock file with the log's horizon, once that is durable in the log."""
         with suppress(
             OSError
@@ -70,50 +70,50 @@ class FileLock:
             os.pwrite(self._descriptor, horizon.encode(), 0)
             os.ftruncate(self._descriptor, len(horizon))
 
-    def noted(self) -> str:
+    def read_note(self) -> str:
         """Return the note in the lock file, or an empty string."""
-        return os.pread(self._descriptor, NOTE_BYTES_MOST, 0).decode(errors="replace")
+        return os.pread(self._descriptor, MAX_NOTE_BYTES, 0).decode(errors="replace")
 
     def close(self) -> None:
         """Close the descriptor, which releases the lock unless a forked process shares it."""
         os.close(self._descriptor)
 
 
-class Whereabouts:
+class MovedFileDetector:
     """Detector for log files that were moved, deleted or replaced while open."""
 
     def __init__(self, path: Path, lock: FileLock) -> None:
-        self._folder = path.parent
-        self._opened = {path: _identity(os.stat(path)), lock.path: lock.identity}
-        self._quiet: tuple[int, ...] | None = None
+        self._directory = path.parent
+        self._opened = {path: _file_identity(os.stat(path)), lock.path: lock.identity}
+        self._stable_state: tuple[int, ...] | None = None
         """The directory's state when it had been unchanged for a while with the files in place."""
 
     def replaced_inode(self, path: Path) -> int | None:
         """Return the inode that was opened at `path`, if that file is no longer there."""
         with suppress(OSError):
-            if _identity(os.stat(path)) == self._opened[path]:
+            if _file_identity(os.stat(path)) == self._opened[path]:
                 return None
         return self._opened[path][1]
 
-    def are_known(self) -> bool:
+    def files_in_place(self) -> bool:
         """Return whether the files are still at their paths.
 
         One `stat` usually suffices, because a directory's mtime changes with any of its entries.
         """
         try:
-            directory = os.stat(self._folder)
-            state = (*_identity(directory), directory.st_mtime_ns)
-            if state == self._quiet:
+            directory = os.stat(self._directory)
+            state = (*_file_identity(directory), directory.st_mtime_ns)
+            if state == self._stable_state:
                 return True
-            if any(_identity(os.stat(path)) != known for path, known in self._opened.items()):
+            if any(_file_identity(os.stat(path)) != known for path, known in self._opened.items()):
                 return False
         except OSError:
             return False
         # Two changes within the timestamp resolution leave the same mtime.
-        is_stable = time.time_ns() - directory.st_mtime_ns > _TICK_MOST_NS
-        self._quiet = state if is_stable else None
+        is_stable = time.time_ns() - directory.st_mtime_ns > _MAX_MTIME_RESOLUTION_NS
+        self._stable_state = state if is_stable else None
         return True
 
 
-def _identity(status: os.stat_result) -> tuple[int, int]:
+def _file_identity(status: os.stat_result) -> tuple[int, int]:
     return status.st_dev, status.st_ino

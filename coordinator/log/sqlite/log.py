@@ -17,33 +17,55 @@ from typing import Any, TypeVar
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError, TransactionError
 from syncpoint.coordinator.log.base import (
-    Answer,
-    Attempt,
+    CompletionMark,
+    DecisionRecord,
     Incident,
+    KeyAttempt,
     KeyState,
     LogIdentity,
-    Mark,
-    Page,
     Proposal,
-    Reading,
-    Record,
+    ProposalResult,
+    ReadResult,
+    Recorded,
+    RecordPage,
     RecordUnreadable,
-    Resource,
-    Stands,
-    Unreadable,
+    RegisteredResource,
+    UndecodableRecord,
     Word,
 )
 from syncpoint.coordinator.log.codec import unpack_transaction
-from syncpoint.coordinator.log.journal import Keep, SagaPage, SagaRun, check_entry, check_start
-from syncpoint.coordinator.log.lowered_horizon import adjust_reading, answer_from, predates_lowering
-from syncpoint.coordinator.log.rows import Row, check_claim, decoded, insertion, key_of, recorded
+from syncpoint.coordinator.log.journal import (
+    SagaPage,
+    SagaRun,
+    TombstoneFactory,
+    check_entry,
+    check_start,
+)
+from syncpoint.coordinator.log.lowered_horizon import (
+    adjust_reading,
+    predates_lowering,
+    result_from_reading,
+)
+from syncpoint.coordinator.log.rows import (
+    RecordRow,
+    check_claim,
+    decode_row,
+    encode_proposal,
+    pack_id,
+    record_from_proposal,
+)
 from syncpoint.coordinator.log.sqlite import inspection
-from syncpoint.coordinator.log.sqlite.batched_writes import Entry, Exchange, LastAnswer, Start
-from syncpoint.coordinator.log.sqlite.batcher import Batcher
-from syncpoint.coordinator.log.sqlite.jobs import refused
-from syncpoint.coordinator.log.sqlite.store import Store
-from syncpoint.coordinator.log.sqlite.writer import Statistics, Writer
-from syncpoint.coordinator.log.timing import Watch, timed
+from syncpoint.coordinator.log.sqlite.batched_writes import (
+    AppendOperation,
+    CompareAndSetOperation,
+    RecordAnswerOperation,
+    StartSagaOperation,
+)
+from syncpoint.coordinator.log.sqlite.batcher import SQLiteBatcher
+from syncpoint.coordinator.log.sqlite.jobs import failed_future
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from syncpoint.coordinator.log.sqlite.writer import SQLiteWriter, Statistics
+from syncpoint.coordinator.log.timing import LatencyObserver, timed
 from syncpoint.coordinator.model import Claim, RunId, SagaStart, TransactionId, Verdict
 from syncpoint.coordinator.participant import LogCheck
 
@@ -57,11 +79,11 @@ class SQLiteLog:
     it is opened there.
     """
 
-    watch: Watch | None = None
+    watch: LatencyObserver | None = None
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(os.path.realpath(path))
-        self._batcher: Batcher | None = None
+        self._batcher: SQLiteBatcher | None = None
         self._identity: LogIdentity | None = None
         self._statistics = Statistics()
 
@@ -82,10 +104,10 @@ class SQLiteLog:
         batcher = self._batcher
         if batcher is not None and self._identity is not None and not batcher.writer.forked:
             return self._identity
-        writer = Writer.acquire(self.path)
+        writer = SQLiteWriter.acquire(self.path)
         try:
-            batcher = Batcher(writer)
-            identity: LogIdentity = await batcher.ask(None, writes=False)
+            batcher = SQLiteBatcher(writer)
+            identity: LogIdentity = await batcher.submit(None, writes=False)
         except BaseException:
             await writer.release()
             raise
@@ -94,7 +116,7 @@ class SQLiteLog:
 
     async def check(self, settings: Settings) -> LogCheck:
         """Implement `CheckableLog.check`. The log need not be open."""
-        return await asyncio.to_thread(inspection.inspect, self.path, settings)
+        return await asyncio.to_thread(inspection.check_log, self.path, settings)
 
     async def close(self) -> None:
         batcher, self._batcher = self._batcher, None
@@ -102,35 +124,37 @@ class SQLiteLog:
             return
         try:
             if batcher.loop is asyncio.get_running_loop() and not batcher.writer.forked:
-                await batcher.until_idle()
+                await batcher.wait_idle()
         finally:
             await batcher.writer.release()
 
     @timed("decide")
-    def propose(self, proposal: Proposal) -> asyncio.Future[Answer]:
+    def propose(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
         try:
-            batcher, identity = self._ready()
-            encoded = insertion(proposal, identity.id)
+            batcher, identity = self._require_open()
+            encoded = encode_proposal(proposal, identity.id)
         except ValueError as error:
-            return refused(ProtocolError(f"the log cannot record this decision: {error}"))
+            return failed_future(ProtocolError(f"the log cannot record this decision: {error}"))
         except LogUnavailable as error:
-            return refused(error)
+            return failed_future(error)
         if predates_lowering(proposal.transaction, identity.former_horizon_ms):
-            return asyncio.ensure_future(self._answer_without_writing(proposal.transaction))
-        return batcher.ask(
-            encoded, writes=True, read=lambda outcome: self._answer(proposal, outcome, identity)
+            return asyncio.ensure_future(self._result_without_writing(proposal.transaction))
+        return batcher.submit(
+            encoded,
+            writes=True,
+            convert=lambda outcome: self._to_result(proposal, outcome, identity),
         )
 
-    async def _answer_without_writing(self, transaction: TransactionId) -> Answer:
-        return answer_from(await self.read(transaction))
+    async def _result_without_writing(self, transaction: TransactionId) -> ProposalResult:
+        return result_from_reading(await self.read(transaction))
 
-    def _answer(self, proposal: Proposal, outcome: Any, identity: LogIdentity) -> Answer:
+    def _to_result(self, proposal: Proposal, outcome: Any, identity: LogIdentity) -> ProposalResult:
         self._statistics.proposals += 1
         if outcome is None:
-            return Stands(recorded(proposal), ours=True)
-        if isinstance(outcome, Row):
-            return Stands(self._record(outcome, identity), ours=False)
-        answer: Answer = outcome
+            return Recorded(record_from_proposal(proposal), created=True)
+        if isinstance(outcome, RecordRow):
+            return Recorded(self._decode_record(outcome, identity), created=False)
+        answer: ProposalResult = outcome
         return answer
 
     @timed("decide")
@@ -138,19 +162,19 @@ class SQLiteLog:
         self, transaction: TransactionId, answer: Verdict
     ) -> asyncio.Future[Verdict | None]:
         if answer is Verdict.DELEGATED:
-            return refused(ProtocolError("a last resource answers commit or abort"))
+            return failed_future(ProtocolError("a last resource answers commit or abort"))
         try:
-            batcher, _ = self._ready()
-            return batcher.ask(LastAnswer(key_of(transaction), answer), writes=True)
+            batcher, _ = self._require_open()
+            return batcher.submit(RecordAnswerOperation(pack_id(transaction), answer), writes=True)
         except (TransactionError, ValueError) as error:
-            return refused(error)
+            return failed_future(error)
 
     @timed("read")
-    async def read(self, transaction: TransactionId) -> Reading:
-        _, identity = self._ready()
-        key = key_of(transaction)
+    async def read(self, transaction: TransactionId) -> ReadResult:
+        _, identity = self._require_open()
+        key = pack_id(transaction)
         row, horizon = await self._read(lambda store: (store.read(key), store.horizon))
-        reading = Reading(None if row is None else self._record(row, identity), horizon)
+        reading = ReadResult(None if row is None else self._decode_record(row, identity), horizon)
         return adjust_reading(reading, transaction, identity.former_horizon_ms)
 
     @timed("read")
@@ -160,39 +184,39 @@ class SQLiteLog:
 
     @timed("decide")
     async def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         check_claim(claim)
-        key_of(attempt.transaction)
+        pack_id(attempt.transaction)
         return await self._write(lambda store: store.name_attempt(claim, attempt, expected))
 
     @timed("read")
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
-    ) -> Page:
-        _, identity = self._ready()
-        start = b"" if after is None else key_of(after)
+    ) -> RecordPage:
+        _, identity = self._require_open()
+        start = b"" if after is None else pack_id(after)
         rows = await self._read(
             lambda store: store.scan(start, limit + 1, unfinished_only=unfinished_only)
         )
-        records: list[Record | Unreadable] = []
+        records: list[DecisionRecord | UndecodableRecord] = []
         for row in rows[:limit]:
             try:
-                records.append(decoded(row, identity.id))
+                records.append(decode_row(row, identity.id))
             except ValueError as error:
-                records.append(Unreadable(unpack_transaction(row.id), str(error)))
+                records.append(UndecodableRecord(unpack_transaction(row.id), str(error)))
         more = len(rows) > limit and bool(records)
-        return Page(tuple(records), unpack_transaction(rows[limit - 1].id) if more else None)
+        return RecordPage(tuple(records), unpack_transaction(rows[limit - 1].id) if more else None)
 
     @timed("keep")
-    async def finish(self, marks: Sequence[Mark]) -> None:
+    async def finish(self, marks: Sequence[CompletionMark]) -> None:
         marks = tuple(marks)
         if marks:
             await self._write(lambda store: store.finish(marks))
 
     @timed("keep")
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
-        key = key_of(to)
+        key = pack_id(to)
         return await self._write(lambda store: store.raise_horizon(key))
 
     @timed("keep")
@@ -202,16 +226,16 @@ class SQLiteLog:
         )
 
     @timed("keep")
-    async def register(self, name: str, identity: str, now_ms: int) -> Resource:
+    async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return await self._write(lambda store: store.register(name, identity, now_ms))
 
     @timed("keep")
     async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
-        key = key_of(clear)
+        key = pack_id(clear)
         await self._write(lambda store: store.swept(name, key, swept_ms))
 
     @timed("read")
-    async def resources(self) -> Sequence[Resource]:
+    async def resources(self) -> Sequence[RegisteredResource]:
         return await self._read(lambda store: store.resources())
 
     async def remember(self, name: str, past: str) -> None:
@@ -223,17 +247,17 @@ class SQLiteLog:
     @timed("decide")
     def exchange(self, name: str, past: str, expected: str | None) -> asyncio.Future[str]:
         try:
-            batcher, _ = self._ready()
-            return batcher.ask(Exchange(name, past, expected), writes=True)
+            batcher, _ = self._require_open()
+            return batcher.submit(CompareAndSetOperation(name, past, expected), writes=True)
         except LogUnavailable as error:
-            return refused(error)
+            return failed_future(error)
 
     @timed("keep")
     async def report(self, incident: Incident) -> None:
         await self._write(lambda store: store.report(incident))
 
     @timed("read")
-    async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, Attempt]:
+    async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         return await self._read(lambda store: store.attempts(space, after, limit))
 
     @timed("read")
@@ -261,23 +285,25 @@ class SQLiteLog:
     ) -> asyncio.Future[SagaRun]:
         try:
             check_start(start, first)
-            batcher, _ = self._ready()
-            return batcher.ask(Start(start, first, ended_ms), writes=True)
+            batcher, _ = self._require_open()
+            return batcher.submit(StartSagaOperation(start, first, ended_ms), writes=True)
         except TransactionError as error:
-            return refused(error)
+            return failed_future(error)
 
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> asyncio.Future[bytes | None]:
         try:
             check_entry(entry)
-            batcher, _ = self._ready()
-            return batcher.ask(Entry(key_of(run), number, entry, ended_ms), writes=True)
+            batcher, _ = self._require_open()
+            return batcher.submit(
+                AppendOperation(pack_id(run), number, entry, ended_ms), writes=True
+            )
         except TransactionError as error:
-            return refused(error)
+            return failed_future(error)
 
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
-        key = key_of(run)
+        key = pack_id(run)
         return await self._read(lambda store: store.journals.entries(key, first, limit))
 
     async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
@@ -289,7 +315,7 @@ class SQLiteLog:
     async def sagas(
         self, after: RunId | None, limit: int, *, unended_only: bool = True
     ) -> SagaPage:
-        start = b"" if after is None else key_of(after)
+        start = b"" if after is None else pack_id(after)
         return await self._read(
             lambda store: store.journals.page(start, limit, unended_only=unended_only)
         )
@@ -298,7 +324,7 @@ class SQLiteLog:
         return await self._read(lambda store: store.journals.oldest())
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: Keep | None = None
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> int:
         return await self._write(lambda store: store.journals.forget(limit, ended_before_ms, keep))
 
@@ -308,27 +334,27 @@ class SQLiteLog:
     async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
         return await self._write(lambda store: store.journals.forget_ids(limit, ended_before_ms))
 
-    def _ready(self) -> tuple[Batcher, LogIdentity]:
+    def _require_open(self) -> tuple[SQLiteBatcher, LogIdentity]:
         batcher = self._batcher
         if batcher is None or self._identity is None:
             raise LogUnavailable(f"the decision log {self.path} is not open")
         if batcher.loop is not asyncio.get_running_loop():
-            batcher = self._batcher = Batcher(batcher.writer)
+            batcher = self._batcher = SQLiteBatcher(batcher.writer)
         return batcher, self._identity
 
-    async def _write(self, operation: Callable[[Store], _Result]) -> _Result:
-        batcher, _ = self._ready()
-        result: _Result = await batcher.ask(operation, writes=True)
+    async def _write(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+        batcher, _ = self._require_open()
+        result: _Result = await batcher.submit(operation, writes=True)
         return result
 
-    async def _read(self, operation: Callable[[Store], _Result]) -> _Result:
-        batcher, _ = self._ready()
-        result: _Result = await batcher.ask(operation, writes=False)
+    async def _read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+        batcher, _ = self._require_open()
+        result: _Result = await batcher.submit(operation, writes=False)
         return result
 
-    def _record(self, row: Row, identity: LogIdentity) -> Record:
+    def _decode_record(self, row: RecordRow, identity: LogIdentity) -> DecisionRecord:
         """Decode a row, or raise `RecordUnreadable`: a damaged record is not an absent one."""
         try:
-            return decoded(row, identity.id)
+            return decode_row(row, identity.id)
         except ValueError as error:
             raise RecordUnreadable(f"a record in {self.path} cannot be read: {error}") from error

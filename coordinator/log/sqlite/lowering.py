@@ -12,7 +12,11 @@ import apsw
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.lowered_horizon import METADATA_NAME
 from syncpoint.coordinator.log.sqlite import file
-from syncpoint.coordinator.log.sqlite.copying import contents, locked, told
+from syncpoint.coordinator.log.sqlite.copying import (
+    hold_file_lock,
+    read_summary,
+    translate_write_errors,
+)
 from syncpoint.coordinator.model import id_floor
 
 
@@ -22,10 +26,10 @@ def lower_horizon(path: Path) -> bool:
     Raises `ConfigurationError` if the file is no log, or another process has it open.
     """
     if not path.exists():
-        raise file.refuse(path, "it does not exist", "correct the log's URL")
+        raise file.unusable_log_error(path, "it does not exist", "correct the log's URL")
     with (
-        locked(path) as lock,
-        told(str(path)),
+        hold_file_lock(path) as lock,
+        translate_write_errors(str(path)),
         closing(apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)) as connection,
     ):
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -33,12 +37,12 @@ def lower_horizon(path: Path) -> bool:
             connection.execute("PRAGMA synchronous = FULL; BEGIN EXCLUSIVE")
         except apsw.BusyError as error:
             fix = "end all processes that use it, and try again"
-            raise file.refuse(path, "another process has it open", fix) from error
-        ahead_ms = contents(connection, path).newest_ms
+            raise file.unusable_log_error(path, "another process has it open", fix) from error
+        ahead_ms = read_summary(connection, path).newest_ms
         present_ms = time.time_ns() // 1_000_000 + 1
         if ahead_ms < present_ms:
             return False
-        identity, present = file.identity_of(connection, path), id_floor(present_ms)
+        identity, present = file.read_identity(connection, path), id_floor(present_ms)
         former_ms = max(ahead_ms, identity.former_horizon_ms) + 1
         values = pack_transaction(present), present_ms
         connection.execute("UPDATE log SET horizon = ?, created_ms = ?", values)
@@ -49,6 +53,6 @@ def lower_horizon(path: Path) -> bool:
             "INSERT OR REPLACE INTO past VALUES (?, ?)", (METADATA_NAME, str(former_ms))
         )
         # First, or a crash in between would make the file look like an older copy.
-        lock.note(file.note_of(identity.id, present))
+        lock.write_note(file.format_note(identity.id, present))
         connection.execute("COMMIT")
     return True

@@ -22,37 +22,37 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.sqlite.copying import (
-    BESIDE,
-    Contents,
-    Progress,
-    contents,
-    copy,
-    damage,
+    AUXILIARY_SUFFIXES,
+    LogFileSummary,
+    PageCopyProgress,
+    copy_pages,
+    find_corruption,
+    hold_file_lock,
     is_foreign,
-    locked,
-    remove,
-    temporary_beside,
-    told,
+    read_summary,
+    remove_with_suffixes,
+    temporary_sibling,
+    translate_write_errors,
 )
 from syncpoint.coordinator.log.sqlite.file import (
-    check_place,
+    check_location,
     close_without_checkpoint,
-    explained,
     is_fatal,
-    refuse,
+    translate_error,
+    unusable_log_error,
 )
 from syncpoint.coordinator.model import LogId, id_floor
-from syncpoint.coordinator.runtime.files import make_durable
+from syncpoint.coordinator.runtime.files import fsync_path
 
 
-class Restored(msgspec.Struct, frozen=True):
+class RestoreResult(msgspec.Struct, frozen=True):
     """A summary of the restored log, and the new path of the replaced log, if there was one."""
 
-    contents: Contents
-    kept: Path | None
+    summary: LogFileSummary
+    replaced_path: Path | None
 
 
-class _Former(msgspec.Struct, frozen=True):
+class _ReplacedLog(msgspec.Struct, frozen=True):
     """The log that a restore replaces.
 
     Attributes:
@@ -62,10 +62,10 @@ class _Former(msgspec.Struct, frozen=True):
 
     log: LogId | None = None
     newest_ms: int = 0
-    is_whole: bool = False
+    is_self_contained: bool = False
 
 
-def restore(path: Path, source: Path, *, force: bool, progress: Progress) -> Restored:
+def restore(path: Path, source: Path, *, force: bool, progress: PageCopyProgress) -> RestoreResult:
     """Restore the backup `source` to `path`. An existing log is replaced only with `force`.
 
     No process may have the log open. After any error, including one from `progress`, the existing
@@ -75,27 +75,27 @@ def restore(path: Path, source: Path, *, force: bool, progress: Progress) -> Res
         ConfigurationError: The backup or the path cannot be used.
         LogUnavailable: The log's file lock could not be acquired.
     """
-    check_place(path)
+    check_location(path)
     _check_source(path, source)
     if path.exists() and not force:
-        raise refuse(
+        raise unusable_log_error(
             path,
             "there is a log already, which knows more than its backups",
             "if that log cannot be used, replace it with --force, which keeps it under "
             "another name",
         )
-    with locked(path):
-        replaced = _close_former(path) if path.exists() else _Former()
-        with temporary_beside(path) as temporary:
-            with _reading(source) as backup, told(str(path)):
-                copy(backup, temporary, progress)
-            summary = _prepared(temporary, source, replaced)
-            with told(str(path)):
+    with hold_file_lock(path):
+        replaced = _checkpoint_replaced_log(path) if path.exists() else _ReplacedLog()
+        with temporary_sibling(path) as temporary:
+            with _open_backup(source) as backup, translate_write_errors(str(path)):
+                copy_pages(backup, temporary, progress)
+            summary = _verify_and_raise_horizon(temporary, source, replaced)
+            with translate_write_errors(str(path)):
                 if path.exists():
-                    _give_to_owner_of(path, temporary)
-                make_durable(temporary)
+                    _copy_ownership(path, temporary)
+                fsync_path(temporary)
                 replaced_path = _replace(path, temporary, replaced)
-    return Restored(summary, replaced_path)
+    return RestoreResult(summary, replaced_path)
 
 
 def _check_source(path: Path, source: Path) -> None:
@@ -106,39 +106,39 @@ def _check_source(path: Path, source: Path) -> None:
         raise ConfigurationError(f"{source} is the log itself: name a backup of it")
 
 
-def _close_former(path: Path) -> _Former:
+def _checkpoint_replaced_log(path: Path) -> _ReplacedLog:
     """Move all data of the old log into its main file. Raises if another process has it open."""
     connection: apsw.Connection | None = None
     try:
         connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
         if is_foreign(connection):
-            raise refuse(
+            raise unusable_log_error(
                 path, "it is the SQLite database of another application", "choose another path"
             )
         # Leaving WAL mode succeeds only for the sole connection.
         mode = connection.pragma("journal_mode", "delete")
         is_self_contained = mode == "delete"
         try:
-            summary = contents(connection, path)
+            summary = read_summary(connection, path)
         except (apsw.Error, ConfigurationError):  # damaged, or of a later version
-            return _Former(is_whole=is_self_contained)
-        return _Former(summary.log, summary.newest_ms, is_self_contained)
+            return _ReplacedLog(is_self_contained=is_self_contained)
+        return _ReplacedLog(summary.log, summary.newest_ms, is_self_contained)
     except (apsw.BusyError, apsw.LockedError) as error:
-        raise refuse(
+        raise unusable_log_error(
             path, "another process has it open", "end all that use it, and try again"
         ) from error
     except apsw.Error as error:
         system_errno = 0 if connection is None else connection.system_errno
         if not is_fatal(error, system_errno):
-            raise explained(error, system_errno, path) from error
-        return _Former()
+            raise translate_error(error, system_errno, path) from error
+        return _ReplacedLog()
     finally:
         if connection is not None:
             close_without_checkpoint(connection)
 
 
 @contextmanager
-def _reading(source: Path) -> Iterator[apsw.Connection]:
+def _open_backup(source: Path) -> Iterator[apsw.Connection]:
     """Open a backup, or a log that an earlier restore replaced, with its auxiliary files."""
     auxiliary = [source.with_name(source.name + suffix) for suffix in ("-wal", "-journal")]
     is_single_file = not any(file.exists() for file in auxiliary)
@@ -150,7 +150,7 @@ def _reading(source: Path) -> Iterator[apsw.Connection]:
         )
         flags = apsw.SQLITE_OPEN_READONLY if is_single_file else apsw.SQLITE_OPEN_READWRITE
         connection = apsw.Connection(url, flags=flags | apsw.SQLITE_OPEN_URI)
-        contents(connection, source)
+        read_summary(connection, source)
         yield connection
     except apsw.Error as error:
         raise ConfigurationError(
@@ -161,16 +161,16 @@ def _reading(source: Path) -> Iterator[apsw.Connection]:
             close_without_checkpoint(connection)
 
 
-def _prepared(copied: Path, source: Path, replaced: _Former) -> Contents:
+def _verify_and_raise_horizon(copied: Path, source: Path, replaced: _ReplacedLog) -> LogFileSummary:
     """Verify the copy, raise its horizon, and return its summary."""
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        corruption = damage(connection)
+        corruption = find_corruption(connection)
         if corruption:
             raise ConfigurationError(
                 f"the backup {source} is damaged: {one_line(corruption)}; use another one"
             )
-        summary = contents(connection, source)
+        summary = read_summary(connection, source)
         if replaced.log not in (None, summary.log):
             raise ConfigurationError(
                 f"the backup {source} is of the log {summary.log}, and the one to be replaced is "
@@ -181,7 +181,8 @@ def _prepared(copied: Path, source: Path, replaced: _Former) -> Contents:
         newest_ms = max(summary.newest_ms, replaced.newest_ms)
         if newest_ms >= present_ms:
             raise ConfigurationError(
-                f"this machine's clock is behind the log, which knows of {_shown(newest_ms)}: "
+                "this machine's clock is behind the log, which knows of "
+                f"{_format_time(newest_ms)}: "
                 "set the clock right, then restore"
             )
         connection.execute(
@@ -198,7 +199,7 @@ def _prepared(copied: Path, source: Path, replaced: _Former) -> Contents:
         connection.close(True)
 
 
-def _give_to_owner_of(path: Path, temporary: Path) -> None:
+def _copy_ownership(path: Path, temporary: Path) -> None:
     """Copy the old log's owner and mode, so that services can open a log restored by root."""
     before, now = path.stat(), temporary.stat()
     if (before.st_uid, before.st_gid) != (now.st_uid, now.st_gid):
@@ -206,7 +207,7 @@ def _give_to_owner_of(path: Path, temporary: Path) -> None:
     os.chmod(temporary, before.st_mode & 0o777)
 
 
-def _replace(path: Path, temporary: Path, replaced: _Former) -> Path | None:
+def _replace(path: Path, temporary: Path, replaced: _ReplacedLog) -> Path | None:
     """Keep the old log under another name, and move the new one into its place."""
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
     replaced_path = path.with_name(f"{path.name}.replaced-{stamp}")
@@ -214,18 +215,18 @@ def _replace(path: Path, temporary: Path, replaced: _Former) -> Path | None:
         existing = path.with_name(path.name + suffix)
         if existing.exists():
             os.link(existing, replaced_path.with_name(replaced_path.name + suffix))
-    make_durable(path.parent)
-    if not replaced.is_whole:
+    fsync_path(path.parent)
+    if not replaced.is_self_contained:
         # Without its auxiliary files, it would look like a valid log but lack decisions.
         path.unlink(missing_ok=True)
-        make_durable(path.parent)
+        fsync_path(path.parent)
     # SQLite would apply the old log's auxiliary files to the new one.
-    remove(path, *BESIDE)
-    make_durable(path.parent)
+    remove_with_suffixes(path, *AUXILIARY_SUFFIXES)
+    fsync_path(path.parent)
     os.rename(temporary, path)
-    make_durable(path.parent)
+    fsync_path(path.parent)
     return replaced_path if replaced_path.exists() else None
 
 
-def _shown(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

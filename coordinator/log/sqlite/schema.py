@@ -12,7 +12,7 @@ APPLICATION_ID = 0x53796E63
 VERSION = 3
 """The schema version in the file header. Lower versions predate the first release."""
 
-MOVED = 1000
+MOVED_VERSION = 1000
 """The version of a log that was copied elsewhere, which every release rejects."""
 
 TABLES = """
@@ -109,7 +109,7 @@ BEGIN
 END;
 """
 
-IDS = """-- What is left of forgotten sagas: their ids, lest they run again. `body` is empty where
+TOMBSTONE_TABLE = """-- What is left of forgotten sagas: their ids, lest they run again. `body` is empty where
 -- an older program has forgotten one. All of it is beside the version of the tables: a process of
 -- that program, which knows nothing of it, goes on and may be started again.
 CREATE TABLE saga_id (
@@ -133,7 +133,7 @@ BEGIN
 END;
 """
 
-BESIDE = """-- What participants know of the past of their resources, as JSON.
+METADATA_TABLE = """-- What participants know of the past of their resources, as JSON.
 CREATE TABLE IF NOT EXISTS past (
     name TEXT PRIMARY KEY,
     past TEXT NOT NULL
@@ -141,7 +141,7 @@ CREATE TABLE IF NOT EXISTS past (
 """
 """A table that 0.1.0 files lack. Older releases ignore it, so the version is unchanged."""
 
-FINISHED = """-- Forgetting must not pass over all that waits for a database that is away.
+FINISHED_INDEX = """-- Forgetting must not pass over all that waits for a database that is away.
 CREATE INDEX IF NOT EXISTS record_finished ON record (id) WHERE unfinished = 0;
 """
 """An index that 0.1.0 files lack. SQLite maintains it for older releases too."""

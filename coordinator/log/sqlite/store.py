@@ -14,15 +14,15 @@ import apsw
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log import codec
 from syncpoint.coordinator.log.base import (
-    LASTING_MS,
-    Attempt,
+    PERMANENT_TIMEOUT_MS,
     BelowHorizon,
     ClaimHeld,
+    CompletionMark,
     Incident,
+    KeyAttempt,
     KeyState,
-    LockGone,
-    Mark,
-    Resource,
+    LockNotHeld,
+    RegisteredResource,
     Word,
 )
 from syncpoint.coordinator.log.codec import (
@@ -31,16 +31,16 @@ from syncpoint.coordinator.log.codec import (
     pack_transaction,
     unpack_transaction,
 )
-from syncpoint.coordinator.log.journal import STEPS
-from syncpoint.coordinator.log.register import another_identity
-from syncpoint.coordinator.log.rows import AWAITED, Insertion, Row, is_finished
-from syncpoint.coordinator.log.sqlite.batched_writes import Together
-from syncpoint.coordinator.log.sqlite.journals import Journals
+from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE
+from syncpoint.coordinator.log.register import identity_conflict_error
+from syncpoint.coordinator.log.rows import AWAITED, EncodedProposal, RecordRow, is_finished
+from syncpoint.coordinator.log.sqlite.batched_writes import BulkWriter
+from syncpoint.coordinator.log.sqlite.journals import SQLiteJournals
 from syncpoint.coordinator.model import (
     LOCKS,
     BranchId,
+    BranchOutcomeKind,
     Claim,
-    EndingKind,
     LogId,
     MemberId,
     TransactionId,
@@ -60,7 +60,7 @@ _COLUMNS = (
 """The record columns, normalized so that a flipped bit in a type or text cannot fail a query."""
 
 
-class Store:
+class SQLiteStore:
     """Access to the tables of a log through one connection, inside its current transaction."""
 
     def __init__(self, connection: apsw.Connection, log: LogId) -> None:
@@ -68,29 +68,31 @@ class Store:
         self._cursor = connection.cursor()
         self._log = log
         self._horizon = b""
-        self.raised = False
+        self.horizon_raised = False
         """True if the current transaction raises the horizon."""
-        self.journals = Journals(connection)
-        self.together = Together(connection)
+        self.journals = SQLiteJournals(connection)
+        self.bulk = BulkWriter(connection)
 
     def begin(self) -> None:
         """Load the horizon. Must be called at the start of every transaction."""
         self._horizon = self._connection.execute("SELECT horizon FROM log").get
-        self.raised = False
+        self.horizon_raised = False
 
     @property
     def horizon(self) -> TransactionId:
         return unpack_transaction(self._horizon)
 
-    def propose(self, encoded: Insertion) -> Row | BelowHorizon | ClaimHeld | LockGone | None:
+    def propose(
+        self, encoded: EncodedProposal
+    ) -> RecordRow | BelowHorizon | ClaimHeld | LockNotHeld | None:
         """Record a proposal. Return None on success, else the existing row or the rejection."""
-        if encoded.takes_keys or encoded.id < self._horizon:
-            return self._propose_carefully(encoded)
-        return None if self._insert(encoded) else self._standing(encoded.id)
+        if encoded.involves_keys or encoded.id < self._horizon:
+            return self._propose_with_checks(encoded)
+        return None if self._insert(encoded) else self._read_existing(encoded.id)
 
-    def _propose_carefully(
-        self, encoded: Insertion
-    ) -> Row | BelowHorizon | ClaimHeld | LockGone | None:
+    def _propose_with_checks(
+        self, encoded: EncodedProposal
+    ) -> RecordRow | BelowHorizon | ClaimHeld | LockNotHeld | None:
         existing = self.read(encoded.id)
         if existing is not None:
             return existing
@@ -102,7 +104,7 @@ class Store:
             ).get
             if holder is not None:
                 return ClaimHeld(claim, unpack_transaction(holder))
-        conflict = self.journals.taken(encoded.sagas)
+        conflict = self.journals.find_conflict(encoded.sagas)
         if conflict is not None:
             return conflict
         for lock in encoded.locks:
@@ -110,7 +112,7 @@ class Store:
                 "SELECT id FROM attempt WHERE space = ? AND key = ?", (LOCKS, lock.name)
             ).get
             if current != pack_transaction(lock.ticket):
-                return LockGone(lock.claim)
+                return LockNotHeld(lock.claim)
         for claim in dict.fromkeys(encoded.claims):
             self._cursor.execute(
                 "INSERT INTO claim VALUES (?, ?, ?, ?)",
@@ -120,13 +122,13 @@ class Store:
         self._insert(encoded)
         return None
 
-    def _insert(self, encoded: Insertion) -> bool:
+    def _insert(self, encoded: EncodedProposal) -> bool:
         self._cursor.execute(
             "INSERT INTO record VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING", encoded.row
         )
         return self._connection.changes() == 1
 
-    def _standing(self, key: bytes) -> Row:
+    def _read_existing(self, key: bytes) -> RecordRow:
         row = self.read(key)
         if row is None:
             raise ProtocolError(f"record {key.hex()} was not inserted and does not exist")
@@ -140,7 +142,7 @@ class Store:
             raise ProtocolError(f"transaction {unpack_transaction(key)} has no delegated decision")
         if row.answer != AWAITED:
             return Verdict(row.answer)
-        unfinished = answer is Verdict.COMMIT and bool(row.unmarked)
+        unfinished = answer is Verdict.COMMIT and bool(row.pending_branches)
         self._connection.execute(
             "UPDATE record SET answer = ?, unfinished = ? WHERE id = ?",
             (answer.value, unfinished, key),
@@ -149,10 +151,10 @@ class Store:
             self._connection.execute("DELETE FROM claim WHERE holder = ?", (key,))
         return answer
 
-    def read(self, key: bytes) -> Row | None:
+    def read(self, key: bytes) -> RecordRow | None:
         cursor = self._connection.execute(f"SELECT {_COLUMNS} FROM record WHERE id = ?", (key,))
         row = cursor.get  # exhausts the cursor, which would otherwise block the next checkpoint
-        return None if row is None else Row(*row)
+        return None if row is None else RecordRow(*row)
 
     def read_key(self, claim: Claim) -> KeyState:
         key = (claim.space, claim.key)
@@ -161,7 +163,7 @@ class Store:
         ).get
         attempt = None
         if current is not None:
-            attempt = Attempt(unpack_transaction(current[0]), current[1], MemberId(current[2]))
+            attempt = KeyAttempt(unpack_transaction(current[0]), current[1], MemberId(current[2]))
         held = self._connection.execute(
             "SELECT holder, attachment, answer FROM claim LEFT JOIN record ON record.id = holder "
             "WHERE space = ? AND key = ?",
@@ -175,7 +177,7 @@ class Store:
         return KeyState(unpack_transaction(holder), True, attachment, attempt)
 
     def name_attempt(
-        self, claim: Claim, attempt: Attempt, expected: TransactionId | None
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         state = self.read_key(claim)
         current = None if state.attempt is None else state.attempt.transaction
@@ -193,40 +195,40 @@ class Store:
         )
         return KeyState(attempt=attempt)
 
-    def attempts(self, space: str, after: str, limit: int) -> dict[str, Attempt]:
+    def attempts(self, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
         rows = self._connection.execute(
             "SELECT key, id, timeout_ms, member FROM attempt WHERE space = ? AND key > ? "
             "ORDER BY key LIMIT ?",
             (space, after, limit),
         )
         return {
-            key: Attempt(unpack_transaction(id), timeout_ms, MemberId(member))
+            key: KeyAttempt(unpack_transaction(id), timeout_ms, MemberId(member))
             for key, id, timeout_ms, member in rows
         }
 
-    def scan(self, after: bytes, limit: int, *, unfinished_only: bool) -> list[Row]:
+    def scan(self, after: bytes, limit: int, *, unfinished_only: bool) -> list[RecordRow]:
         """Return up to `limit` rows after an id, in id order."""
         condition = "unfinished = 1 AND" if unfinished_only else ""
         rows = self._connection.execute(
             f"SELECT {_COLUMNS} FROM record WHERE {condition} id > ? ORDER BY id LIMIT ?",
             (after, limit),
         )
-        return [Row(*row) for row in rows]
+        return [RecordRow(*row) for row in rows]
 
-    def finish(self, marks: Sequence[Mark]) -> None:
+    def finish(self, marks: Sequence[CompletionMark]) -> None:
         branches: dict[TransactionId, set[BranchId]] = {}
         for mark in marks:
             branches.setdefault(mark.transaction, set()).add(mark.branch)
         ended = [(pack_transaction(key), pack_branches(sorted(branches[key]))) for key in branches]
-        for unmatched in self.together.finish(ended):
+        for unmatched in self.bulk.finish(ended):
             self._finish(*unmatched)
 
     def _finish(self, key: bytes, ended: bytes) -> None:
         row = self.read(key)
         if row is None:
             return
-        remaining = _without(row.unmarked, set(_each(ended)))
-        if remaining != row.unmarked:
+        remaining = _remove_branches(row.pending_branches, set(_split_branch_ids(ended)))
+        if remaining != row.pending_branches:
             self._connection.execute(
                 "UPDATE record SET unmarked = ?, unfinished = unfinished AND ? WHERE id = ?",
                 (remaining, bool(remaining) or row.answer == AWAITED, key),
@@ -235,15 +237,15 @@ class Store:
     def raise_horizon(self, to: bytes) -> TransactionId:
         if to > self._horizon:
             self._connection.execute("UPDATE log SET horizon = ?", (to,))
-            self._horizon, self.raised = to, True
+            self._horizon, self.horizon_raised = to, True
         return self.horizon
 
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         deleted = self._forget_records(limit)
         before = min(self._horizon, pack_transaction(id_floor(claims_before_ms)))
         no_record = "NOT EXISTS (SELECT 1 FROM record WHERE record.id = claim.holder)"
-        no_record += f" AND space <> '{STEPS}'"
-        is_temporary = f"timeout_ms < {LASTING_MS}"
+        no_record += f" AND space <> '{STEP_CLAIM_SPACE}'"
+        is_temporary = f"timeout_ms < {PERMANENT_TIMEOUT_MS}"
         for table, taken_by, is_purgeable in (
             ("claim", "holder", no_record),
             ("attempt", "id", is_temporary),
@@ -269,7 +271,7 @@ class Store:
             f"SELECT {_COLUMNS} FROM record WHERE id < ? AND {condition} ORDER BY id LIMIT ?",
             (self._horizon, LATER_FORMAT, limit),
         )
-        candidates = [Row(*row) for row in rows]
+        candidates = [RecordRow(*row) for row in rows]
         for row in candidates:
             if not is_finished(row, self._log):
                 self._connection.execute("UPDATE record SET unfinished = 1 WHERE id = ?", (row.id,))
@@ -279,14 +281,14 @@ class Store:
         )
         return self._connection.changes()
 
-    def register(self, name: str, identity: str, now_ms: int) -> Resource:
+    def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         known = next((resource for resource in self.resources() if resource.name == name), None)
         if known is not None:
             if known.identity == identity:
                 return known
-            if self._is_named(name):
-                raise another_identity(name, known.identity, identity)
-        created = Resource(name, identity, self.horizon, now_ms)
+            if self._has_unfinished_branch(name):
+                raise identity_conflict_error(name, known.identity, identity)
+        created = RegisteredResource(name, identity, self.horizon, now_ms)
         self._connection.execute(
             "INSERT INTO resource VALUES (?, ?, ?, ?) ON CONFLICT (name) DO UPDATE SET "
             "identity = excluded.identity, clear = excluded.clear, swept_ms = excluded.swept_ms",
@@ -294,7 +296,7 @@ class Store:
         )
         return created
 
-    def _is_named(self, participant: str) -> bool:
+    def _has_unfinished_branch(self, participant: str) -> bool:
         """Return whether an unfinished record refers to the participant. An undecodable one may."""
         rows = self._connection.execute(
             "SELECT id, CAST(decision AS BLOB) FROM record WHERE unfinished = 1"
@@ -317,12 +319,12 @@ class Store:
         if self._connection.changes() == 0:
             raise ProtocolError(f"participant {name!r} was swept before it was registered")
 
-    def resources(self) -> tuple[Resource, ...]:
+    def resources(self) -> tuple[RegisteredResource, ...]:
         rows = self._connection.execute(
             "SELECT name, identity, clear, swept_ms FROM resource ORDER BY rowid"
         )
         return tuple(
-            Resource(name, identity, unpack_transaction(clear), swept_ms)
+            RegisteredResource(name, identity, unpack_transaction(clear), swept_ms)
             for name, identity, clear, swept_ms in rows
         )
 
@@ -356,7 +358,9 @@ class Store:
             "ORDER BY noticed_ms, rowid"
         )
         return tuple(
-            Incident(gid, participant, None if kind is None else EndingKind(kind), evidence, ms)
+            Incident(
+                gid, participant, None if kind is None else BranchOutcomeKind(kind), evidence, ms
+            )
             for gid, participant, kind, evidence, ms in rows
         )
 
@@ -366,7 +370,7 @@ class Store:
             return False
         xid = Xid.parse(gid)
         if xid is not None:
-            self.finish([Mark(xid.transaction, xid.branch)])
+            self.finish([CompletionMark(xid.transaction, xid.branch)])
         return True
 
     def give_word(self, word: Word) -> Word:
@@ -387,10 +391,10 @@ class Store:
         )
 
 
-def _without(pending: bytes, ended: set[bytes]) -> bytes:
-    return b"".join([branch for branch in _each(pending) if branch not in ended])
+def _remove_branches(pending: bytes, ended: set[bytes]) -> bytes:
+    return b"".join([branch for branch in _split_branch_ids(pending) if branch not in ended])
 
 
-def _each(branches: bytes) -> list[bytes]:
+def _split_branch_ids(branches: bytes) -> list[bytes]:
     starts = range(0, len(branches), BRANCH_BYTES)
     return [branches[start : start + BRANCH_BYTES] for start in starts]

@@ -28,12 +28,19 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import LogIdentity
-from syncpoint.coordinator.log.rows import Insertion
+from syncpoint.coordinator.log.rows import EncodedProposal
 from syncpoint.coordinator.log.sqlite import file, schema
-from syncpoint.coordinator.log.sqlite.jobs import Batch, Failed, Job, deliver, full, unavailable
-from syncpoint.coordinator.log.sqlite.lock import FileLock, Whereabouts
+from syncpoint.coordinator.log.sqlite.jobs import (
+    JobFailure,
+    WriterBatch,
+    WriterJob,
+    deliver_outcomes,
+    disk_full_failure,
+    unavailable_failure,
+)
+from syncpoint.coordinator.log.sqlite.lock import FileLock, MovedFileDetector
 from syncpoint.coordinator.log.sqlite.mounts import unknown_file_system
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.runtime.logs import log_event
 
 logger = logging.getLogger("syncpoint.log")
@@ -41,7 +48,7 @@ logger = logging.getLogger("syncpoint.log")
 LOCK_TIMEOUT_SECONDS = 5.0
 CHECKPOINT_FRAMES = 1_000
 """About 4 MiB of write-ahead log. A checkpoint takes a few milliseconds and follows delivery."""
-ROOM_SECONDS = 1.0
+DISK_FULL_PROBE_INTERVAL = 1.0
 """Seconds between probes for free space while the disk is full."""
 
 
@@ -52,7 +59,7 @@ class Statistics(msgspec.Struct):
     write_transactions: int = 0
 
 
-class Writer:
+class SQLiteWriter:
     """The writer thread of one file, shared by all logs in this process that have it open."""
 
     def __init__(self, path: Path) -> None:
@@ -62,17 +69,17 @@ class Writer:
         self.users = 0
         self.full = ""
         """The error message while the disk is full, else empty."""
-        self._look_at = 0.0
-        self._queue: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
-        self._tell: Callable[[], object] = lambda: None
+        self._next_probe_at = 0.0
+        self._queue: queue.SimpleQueue[WriterBatch | None] = queue.SimpleQueue()
+        self._notify_stopped: Callable[[], object] = lambda: None
         """Wakes the caller of `release` when the thread ends."""
         self._lock: FileLock | None = None
         self._connection: apsw.Connection | None = None
-        self._store: Store | None = None
+        self._store: SQLiteStore | None = None
         self._identity: LogIdentity | None = None
-        self._whereabouts: Whereabouts | None = None
-        self._broken: str | None = None
-        self._over = False
+        self._move_detector: MovedFileDetector | None = None
+        self._fatal_reason: str | None = None
+        self._stopped = False
         self._in_use = threading.Lock()
         self._suspended = False
         self._frames = 0
@@ -83,9 +90,9 @@ class Writer:
         )
 
     @classmethod
-    def acquire(cls, path: Path) -> Writer:
+    def acquire(cls, path: Path) -> SQLiteWriter:
         """Return the file's writer, starting it on first use. The caller must `release` it."""
-        with _guard:
+        with _registry_lock:
             reason = _broken_files.get(path)
             if reason is not None:
                 raise ConfigurationError(reason)
@@ -101,121 +108,128 @@ class Writer:
         """Release one use. The last one waits until the queue is empty and the file is closed."""
         if self.forked:
             return
-        with _guard:
+        with _registry_lock:
             self.users -= 1
             last = self.users == 0
             if last and _writers.get(self.path) is self:
                 del _writers[self.path]
         if last:
             ended = asyncio.Event()
-            self._tell = partial(asyncio.get_running_loop().call_soon_threadsafe, ended.set)
+            self._notify_stopped = partial(
+                asyncio.get_running_loop().call_soon_threadsafe, ended.set
+            )
             self._queue.put(None)
             await ended.wait()
             self._thread.join()
 
-    def refusal(self) -> Exception | None:
+    def unavailable_error(self) -> Exception | None:
         """Return the error for new requests after a fork or a shutdown, else None."""
         if self.forked:
             reason = (
                 "was opened before this process was forked: open one in the child, after the fork"
             )
             return ConfigurationError(f"the decision log {self.path} {reason}")
-        return LogUnavailable(self._closed()) if self._over else None
+        return LogUnavailable(self._closed_message()) if self._stopped else None
 
-    def perform(self, batch: Batch) -> None:
+    def submit(self, batch: WriterBatch) -> None:
         """Queue a batch. Its outcomes are delivered to its event loop."""
         self._queue.put(batch)
-        if self._over:
-            self._refuse_the_rest()
+        if self._stopped:
+            self._fail_queued_batches()
 
-    def _refuse_the_rest(self) -> None:
+    def _fail_queued_batches(self) -> None:
         with contextlib.suppress(queue.Empty):
             while True:
                 batch = self._queue.get_nowait()
                 if batch is not None:
-                    deliver(batch, [unavailable(self._closed(), None) for _ in batch.jobs])
+                    deliver_outcomes(
+                        batch,
+                        [unavailable_failure(self._closed_message(), None) for _ in batch.jobs],
+                    )
 
-    def _closed(self) -> str:
+    def _closed_message(self) -> str:
         return f"the decision log {self.path} is closed"
 
     def _run(self) -> None:
         try:
-            while (batch := self._next()) is not None:
+            while (batch := self._next_batch()) is not None:
                 with self._in_use:
-                    outcomes = self._perform(batch)
-                deliver(batch, outcomes)
+                    outcomes = self._run_batch(batch)
+                deliver_outcomes(batch, outcomes)
                 if self._frames >= self._checkpoint_at:
                     with self._in_use:
                         self._checkpoint()
         finally:
-            self._over = True
+            self._stopped = True
             with self._in_use:
                 self._close()
-            with _guard:
+            with _registry_lock:
                 _running.discard(self)
-            self._refuse_the_rest()
+            self._fail_queued_batches()
             with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
-                self._tell()
+                self._notify_stopped()
 
-    def _next(self) -> Batch | None:
+    def _next_batch(self) -> WriterBatch | None:
         """Wait for the next batch. While the disk is full, probe for free space meanwhile."""
         while self.full:
-            seconds = self._look_at - time.monotonic()
+            seconds = self._next_probe_at - time.monotonic()
             if seconds <= 0:
                 with self._in_use:
-                    self._look_for_room()
+                    self._probe_disk_space()
                 continue
             with contextlib.suppress(queue.Empty):
                 return self._queue.get(timeout=seconds)
         return self._queue.get()
 
-    def _look_for_room(self) -> None:
+    def _probe_disk_space(self) -> None:
         """Test for free space with a write that changes nothing."""
-        self._look_at = time.monotonic() + ROOM_SECONDS
+        self._next_probe_at = time.monotonic() + DISK_FULL_PROBE_INTERVAL
         try:
             self._open()
             with self._locked() as (connection, _):
                 connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
         except apsw.Error as error:
-            self._reason(error)
+            self._handle_error(error)
         except TransactionError:
             return  # the next request reports the error
         else:
-            self._has_written()
+            self._clear_disk_full()
 
-    def _has_written(self) -> None:
+    def _clear_disk_full(self) -> None:
         if self.full:
             self.full = ""
-            self._note(logging.INFO, "room-again", "disk space is available again")
+            self._log(logging.INFO, "room-again", "disk space is available again")
 
-    def _perform(self, batch: Batch) -> Sequence[object]:
+    def _run_batch(self, batch: WriterBatch) -> Sequence[object]:
         """Run a batch, and return one outcome per job."""
         jobs = batch.jobs
         try:
             self._open()
             return self._transact(batch)
         except ConfigurationError as error:
-            return [Failed(ConfigurationError(str(error))) for _ in jobs]
+            return [JobFailure(ConfigurationError(str(error))) for _ in jobs]
         except LogUnavailable as error:
-            return [unavailable(str(error), error.__cause__) for _ in jobs]
+            return [unavailable_failure(str(error), error.__cause__) for _ in jobs]
         except apsw.Error as error:
-            reason = self._reason(error)
+            reason = self._handle_error(error)
             if self.full != reason:
-                return [unavailable(reason, error) for _ in jobs]
-            is_uncommitted = file.is_definite(error)
-            return [full(reason, error, nothing_written=is_uncommitted) for _ in jobs]
+                return [unavailable_failure(reason, error) for _ in jobs]
+            is_uncommitted = file.is_certainly_uncommitted(error)
+            return [disk_full_failure(reason, error, nothing_written=is_uncommitted) for _ in jobs]
         except Exception as error:
-            self._note(logging.ERROR, "batch-failed", "a batch failed", exc_info=error)
-            return [unavailable(f"a batch of {self.path} failed: {error}", error) for _ in jobs]
+            self._log(logging.ERROR, "batch-failed", "a batch failed", exc_info=error)
+            return [
+                unavailable_failure(f"a batch of {self.path} failed: {error}", error) for _ in jobs
+            ]
 
     def _open(self) -> None:
         """Open the file unless it is open. Like all file access, this runs in the writer thread."""
-        if self._connection is not None or self._broken is not None:
+        if self._connection is not None or self._fatal_reason is not None:
             return
-        file.check_place(self.path)
+        file.check_location(self.path)
         if (kind := unknown_file_system(self.path)) is not None:
-            message = f"it is {file.perhaps_on_network(kind)}; {file.ON_A_DISK}"
-            self._note(logging.WARNING, "unknown-file-system", message, kind=kind)
+            message = f"it is {file.describe_unknown_file_system(kind)}; {file.LOCAL_DISK_HINT}"
+            self._log(logging.WARNING, "unknown-file-system", message, kind=kind)
         lock_path = self.path.with_name(self.path.name + ".lock")
         try:
             self._lock = self._lock or FileLock(lock_path)
@@ -228,13 +242,13 @@ class Writer:
         try:
             if self._suspended:
                 self._check_in_place()
-            self._connection, self._identity = file.open_file(self.path, self._lock.noted())
+            self._connection, self._identity = file.open_file(self.path, self._lock.read_note())
             self._suspended = False
-            self._whereabouts = Whereabouts(self.path, self._lock)
-            self._store = Store(self._connection, self._identity.id)
+            self._move_detector = MovedFileDetector(self.path, self._lock)
+            self._store = SQLiteStore(self._connection, self._identity.id)
             self._connection.set_wal_hook(self._count_frames)
-            if file.REPLACED in (note := self._lock.noted()):
-                self._lock.note(note.partition(file.REPLACED)[0])
+            if file.REPLACED in (note := self._lock.read_note()):
+                self._lock.write_note(note.partition(file.REPLACED)[0])
         finally:
             self._lock.release()
 
@@ -243,11 +257,11 @@ class Writer:
         return apsw.SQLITE_OK
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[tuple[apsw.Connection, Store]]:
+    def _locked(self) -> Iterator[tuple[apsw.Connection, SQLiteStore]]:
         """Hold the file lock, and yield the open connection and its store."""
         connection, store, lock = self._connection, self._store, self._lock
-        if self._broken is not None:
-            raise LogUnavailable(self._broken)
+        if self._fatal_reason is not None:
+            raise LogUnavailable(self._fatal_reason)
         if connection is None or store is None or lock is None:
             raise LogUnavailable(f"the decision log {self.path} is not open")
         lock.acquire(LOCK_TIMEOUT_SECONDS)
@@ -257,26 +271,30 @@ class Writer:
         finally:
             lock.release()
 
-    def _transact(self, batch: Batch) -> Sequence[object]:
+    def _transact(self, batch: WriterBatch) -> Sequence[object]:
         with self._locked() as (connection, store):
             changes = connection.total_changes()
             try:
-                if batch.rows is not None and store.together.write(batch.rows):
-                    outcomes = batch.rows.answers
+                if batch.rows is not None and store.bulk.write(batch.rows):
+                    outcomes = batch.rows.results
                 else:
                     writes = any(job.writes for job in batch.jobs)
                     connection.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
                     store.begin()
-                    outcomes = [self._outcome(job, connection, store) for job in batch.jobs]
+                    outcomes = [self._run_job(job, connection, store) for job in batch.jobs]
                     connection.execute("COMMIT")
-                    if store.raised and self._identity is not None and self._lock is not None:
-                        self._lock.note(file.note_of(self._identity.id, store.horizon))
+                    if (
+                        store.horizon_raised
+                        and self._identity is not None
+                        and self._lock is not None
+                    ):
+                        self._lock.write_note(file.format_note(self._identity.id, store.horizon))
             except BaseException:
                 self._roll_back(connection)
                 raise
         if connection.total_changes() != changes:
             self.statistics.write_transactions += 1
-            self._has_written()
+            self._clear_disk_full()
         return outcomes
 
     def _roll_back(self, connection: apsw.Connection) -> None:
@@ -284,14 +302,14 @@ class Writer:
             if connection.in_transaction:  # after some errors SQLite has done it already
                 connection.execute("ROLLBACK")
         except apsw.Error as error:
-            self._break(
+            self._disable(
                 f"a transaction of the decision log {self.path} could not be rolled back "
                 f"({error}): restart this process"
             )
 
-    def _outcome(self, job: Job, connection: apsw.Connection, store: Store) -> object:
-        operation = job.work
-        if isinstance(operation, Insertion):
+    def _run_job(self, job: WriterJob, connection: apsw.Connection, store: SQLiteStore) -> object:
+        operation = job.operation
+        if isinstance(operation, EncodedProposal):
             return store.propose(operation)
         if operation is None:
             return self._identity
@@ -303,38 +321,38 @@ class Writer:
             raise
         except Exception as error:
             connection.execute("ROLLBACK TO work")
-            outcome = Failed(error)
+            outcome = JobFailure(error)
         connection.execute("RELEASE work")
         return outcome
 
     def _check_in_place(self) -> None:
-        if self._whereabouts is None or not self._whereabouts.are_known():
+        if self._move_detector is None or not self._move_detector.files_in_place():
             reason = (
                 f"the decision log {self.path} or its .lock file was moved, deleted or replaced "
                 "while it was open: put it back and restart this process"
             )
             self._note_replacement()
-            self._break(reason)
+            self._disable(reason)
             raise LogUnavailable(reason)
 
     def _note_replacement(self) -> None:
         """Make later processes refuse a copy of the log, even one with the current horizon."""
-        if not (self._whereabouts and self._lock and self._identity and self._store):
+        if not (self._move_detector and self._lock and self._identity and self._store):
             return
-        inode = self._whereabouts.replaced_inode(self.path)
+        inode = self._move_detector.replaced_inode(self.path)
         log, horizon = self._identity.id, self._store.horizon
-        if inode is not None and not file.is_older_copy(log, horizon, self._lock.noted()):
-            self._lock.note(file.replaced_note(log, horizon, inode))
+        if inode is not None and not file.is_stale_copy(log, horizon, self._lock.read_note()):
+            self._lock.write_note(file.replaced_note(log, horizon, inode))
 
-    def _reason(self, error: apsw.Error) -> str:
+    def _handle_error(self, error: apsw.Error) -> str:
         """Return the message for a failed batch. A fatal error also stops all use of the file."""
         system_errno = self._connection.system_errno if self._connection is not None else 0
         if file.is_disk_full(error, system_errno):
             reason = f"the disk of the decision log {self.path} is full: make space"
             if not self.full:
                 self.full = reason
-                self._note(logging.WARNING, "full", "its disk is full: make space")
-            self._look_at = time.monotonic() + ROOM_SECONDS
+                self._log(logging.WARNING, "full", "its disk is full: make space")
+            self._next_probe_at = time.monotonic() + DISK_FULL_PROBE_INTERVAL
             return reason
         if not file.is_fatal(error, system_errno):
             return f"the decision log {self.path} did not answer: {error}"
@@ -343,13 +361,13 @@ class Writer:
             "restart this process, which checks the file; if it is damaged, restore a backup: "
             "`syncpoint log restore FILE --force`"
         )
-        self._break(reason)
+        self._disable(reason)
         _broken_files[self.path] = reason
         return reason
 
-    def _break(self, reason: str) -> None:
-        self._note(logging.ERROR, "log-broken", reason)
-        self._broken = reason
+    def _disable(self, reason: str) -> None:
+        self._log(logging.ERROR, "log-broken", reason)
+        self._fatal_reason = reason
         self._frames = 0
         if self._connection is not None:
             file.close_without_checkpoint(self._connection)
@@ -367,16 +385,16 @@ class Writer:
             finally:
                 self._lock.release()
         except apsw.Error as error:
-            self._note(logging.WARNING, "no-checkpoint", self._reason(error))
+            self._log(logging.WARNING, "no-checkpoint", self._handle_error(error))
             return
         except Exception as error:
-            self._note(logging.WARNING, "no-checkpoint", f"no checkpoint: {error}")
+            self._log(logging.WARNING, "no-checkpoint", f"no checkpoint: {error}")
             return  # the next checkpoint catches up
         self._frames = 0
         if total == copied:
             self._checkpoint_at = CHECKPOINT_FRAMES
 
-    def _note(self, level: int, event: str, message: str, **fields: Any) -> None:
+    def _log(self, level: int, event: str, message: str, **fields: Any) -> None:
         log_event(logger, level, event, "%s: %s", self.path, message, path=str(self.path), **fields)
 
     def _close(self) -> None:
@@ -415,9 +433,9 @@ class Writer:
             self._lock.close()
 
 
-_guard = threading.Lock()
-_writers: dict[Path, Writer] = {}
-_running: set[Writer] = set()
+_registry_lock = threading.Lock()
+_writers: dict[Path, SQLiteWriter] = {}
+_running: set[SQLiteWriter] = set()
 _broken_files: dict[Path, str] = {}
 
 
@@ -429,7 +447,7 @@ def _stop_all() -> None:
 
 
 def _before_fork() -> None:
-    _guard.acquire()  # its holders never wait for a writer, so this cannot deadlock
+    _registry_lock.acquire()  # its holders never wait for a writer, so this cannot deadlock
     for writer in _running:
         writer.suspend()
 
@@ -437,7 +455,7 @@ def _before_fork() -> None:
 def _after_fork_in_parent() -> None:
     for writer in _running:
         writer.resume()
-    _guard.release()
+    _registry_lock.release()
 
 
 def _after_fork_in_child() -> None:
@@ -445,7 +463,7 @@ def _after_fork_in_child() -> None:
         writer.abandon()
     _running.clear()
     _writers.clear()
-    _guard.release()
+    _registry_lock.release()
 
 
 atexit.register(_stop_all)

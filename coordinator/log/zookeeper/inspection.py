@@ -6,35 +6,35 @@ import asyncio
 from collections.abc import Iterator, Mapping
 
 from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.log.findings import must
+from syncpoint.coordinator.log.findings import must_change
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
-from syncpoint.coordinator.zookeeper.status import ServerStatus, ask_status
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
+from syncpoint.coordinator.zookeeper.status import ZooKeeperStatus, query_status
 
-_SECONDS = 2.0
-_VERSION_LEAST = (3, 8)
-_MANY_NODES = 1_000_000
+_TIMEOUT = 2.0
+_MIN_VERSION = (3, 8)
+_NODE_WARNING_THRESHOLD = 1_000_000
 """At 600 bytes each, this many znodes fill more than half of a server's default heap."""
 
-Answer = ServerStatus | str | None
+StatusResult = ZooKeeperStatus | str | None
 """A server's status, the reason why it is unreachable, or None if it rejects status queries."""
 
 
-async def look_at_servers(location: ZooKeeperPlace) -> list[Finding]:
+async def check_servers(location: ZooKeeperURL) -> list[Finding]:
     """Query the status of every server and return the findings."""
-    queries = (_ask(endpoint, location) for endpoint in location.endpoints)
+    queries = (_query_status(endpoint, location) for endpoint in location.endpoints)
     results = await asyncio.gather(*queries)
-    return list(findings_of(dict(zip(location.endpoints, results, strict=True))))
+    return list(evaluate_statuses(dict(zip(location.endpoints, results, strict=True))))
 
 
-async def _ask(endpoint: str, location: ZooKeeperPlace) -> Answer:
+async def _query_status(endpoint: str, location: ZooKeeperURL) -> StatusResult:
     try:
-        return await ask_status(endpoint, location, _SECONDS)
+        return await query_status(endpoint, location, _TIMEOUT)
     except (OSError, TimeoutError) as error:
-        return one_line(error) or f"no answer within {_SECONDS:g} s"
+        return one_line(error) or f"no answer within {_TIMEOUT:g} s"
 
 
-def findings_of(results: Mapping[str, Answer]) -> Iterator[Finding]:
+def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
     """Yield the findings for the status results, which are keyed by endpoint."""
     for endpoint, result in results.items():
         if isinstance(result, str):
@@ -42,13 +42,15 @@ def findings_of(results: Mapping[str, Answer]) -> Iterator[Finding]:
             fix = "start it, or take it out of the log's URL: the loss of another one stops the log"
             yield Finding("servers", Level.NOTE, message, fix)
     statuses = {
-        endpoint: value for endpoint, value in results.items() if isinstance(value, ServerStatus)
+        endpoint: value for endpoint, value in results.items() if isinstance(value, ZooKeeperStatus)
     }
     for endpoint, status in statuses.items():
-        if status.version < _VERSION_LEAST:
+        if status.version < _MIN_VERSION:
             version = ".".join(map(str, status.version))
             message = f"{endpoint} is ZooKeeper {version}: a log needs 3.8 or later"
-            yield must("version", message, "upgrade it, or use another location in the log's URL")
+            yield must_change(
+                "version", message, "upgrade it, or use another location in the log's URL"
+            )
     if any(status.mode == "standalone" for status in statuses.values()):
         message = "a single server holds the log: it is lost with that machine"
         yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
@@ -56,7 +58,7 @@ def findings_of(results: Mapping[str, Answer]) -> Iterator[Finding]:
         servers = ", ".join(f"{endpoint} ({status.mode})" for endpoint, status in statuses.items())
         yield Finding("servers", Level.OK, f"ZooKeeper at {servers}")
     nodes = max((status.nodes for status in statuses.values()), default=0)
-    if nodes > _MANY_NODES:
+    if nodes > _NODE_WARNING_THRESHOLD:
         message = (
             f"{nodes} znodes of all applications take over {nodes * 600 // 1_000_000} MB of heap"
         )

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.shared.silent import SilentLog
+from syncpoint.coordinator.log.shared.silent import UnidentifiedStoreLog
 from syncpoint.coordinator.log.zookeeper import inspection
 from syncpoint.coordinator.participant import Finding
-from syncpoint.coordinator.zookeeper.client import ZooKeeper
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 
 
-class ZooKeeperLog(SilentLog):
+class ZooKeeperLog(UnidentifiedStoreLog):
     """A decision log below a path in ZooKeeper."""
 
-    place: ZooKeeperPlace
+    location: ZooKeeperURL
 
-    def __init__(self, location: ZooKeeperPlace) -> None:
+    def __init__(self, location: ZooKeeperURL) -> None:
         super().__init__(location, location.prefix)
 
-    def _connect(self) -> ZooKeeper:
-        return ZooKeeper(self.place)
+    def _connect(self) -> ZooKeeperStore:
+        return ZooKeeperStore(self.location)
 
-    async def _look_at_servers(self, client: ZooKeeper) -> list[Finding]:
-        return await inspection.look_at_servers(self.place)
+    async def _check_servers(self, client: ZooKeeperStore) -> list[Finding]:
+        return await inspection.check_servers(self.location)

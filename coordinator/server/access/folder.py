@@ -11,24 +11,24 @@ import stat
 from pathlib import Path
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import one_at_a_time, replace_file
-from syncpoint.coordinator.server.access.tokens import Token, Tokens
-from syncpoint.coordinator.server.audit import Audit
+from syncpoint.coordinator.runtime.files import exclusive_file_lock, replace_file
+from syncpoint.coordinator.server.access.tokens import AccessToken, TokenStore
+from syncpoint.coordinator.server.audit import AuditLog
 from syncpoint.coordinator.server.principal import Principal, Role
 
 KEY_BYTES = 32
-SESSION_KEY = "session.key"
+SESSION_KEY_FILE = "session.key"
 
 
-class AccessFolder:
+class StateDirectory:
     """The daemon's state directory, created on the first write."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.tokens = Tokens(path / "tokens.json")
-        self.audit = Audit(path / "audit.jsonl")
+        self.tokens = TokenStore(path / "tokens.json")
+        self.audit = AuditLog(path / "audit.jsonl")
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Create the directory with mode 0700; raise `ConfigurationError` if others can write to
         it.
         """
@@ -46,22 +46,24 @@ class AccessFolder:
                 f"go-w {self.path}`"
             )
 
-    def create_token(self, by: Principal, name: str, role: Role, days: float) -> tuple[Token, str]:
+    def create_token(
+        self, by: Principal, name: str, role: Role, days: float
+    ) -> tuple[AccessToken, str]:
         """Create a token, recording the action in the audit log first."""
-        self.make()
-        with self.audit.action_here(by, "create token", f"{name}, {role}, for {days:g} days"):
+        self.create()
+        with self.audit.action_sync(by, "create token", f"{name}, {role}, for {days:g} days"):
             return self.tokens.create(name, role, days)
 
-    def revoke_token(self, by: Principal, name_or_id: str) -> list[Token]:
+    def revoke_token(self, by: Principal, name_or_id: str) -> list[AccessToken]:
         """Revoke tokens by name or id, recording the action in the audit log first."""
-        self.make()
-        with self.audit.action_here(by, "revoke token", name_or_id):
+        self.create()
+        with self.audit.action_sync(by, "revoke token", name_or_id):
             return self.tokens.revoke(name_or_id)
 
-    def key(self) -> bytes:
+    def session_key(self) -> bytes:
         """Return the key that signs sessions, generating and storing it on first use."""
-        path = self.path / SESSION_KEY
-        with one_at_a_time(self.path / "lock"):
+        path = self.path / SESSION_KEY_FILE
+        with exclusive_file_lock(self.path / "lock"):
             if (
                 not path.exists() or path.stat().st_size == 0
             ):  # an empty key would allow forged cookies

@@ -20,30 +20,38 @@ from syncpoint.coordinator.errors import (
     LogUnavailable,
     one_line,
 )
-from syncpoint.coordinator.runtime.logs import kind_of, log_event, raised_at
-from syncpoint.coordinator.server.access.entrance import Entrance, Visitor, token_in
-from syncpoint.coordinator.server.access.forgery import SAFE, refuse_other_origin
-from syncpoint.coordinator.server.access.hosts import is_expected, name_of
-from syncpoint.coordinator.server.access.limits import Body
+from syncpoint.coordinator.runtime.logs import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+)
+from syncpoint.coordinator.server.access.entrance import (
+    AuthenticatedClient,
+    Authenticator,
+    get_bearer_token,
+)
+from syncpoint.coordinator.server.access.forgery import SAFE_METHODS, check_origin
+from syncpoint.coordinator.server.access.hosts import is_allowed_host, parse_host_name
+from syncpoint.coordinator.server.access.limits import RequestBody
 from syncpoint.coordinator.server.access.pages import (
-    local,
-    onward,
-    page_above,
-    path_of,
-    problem_page,
-    root_of,
-    top_from,
-    without_root,
+    get_raw_path,
+    get_root_path,
+    parent_page,
+    relative_root,
+    render_problem_page,
+    render_redirect_page,
+    safe_local_path,
+    strip_root_path,
 )
 from syncpoint.coordinator.server.access.routes import LRA_PATH
-from syncpoint.coordinator.server.problems import Problem, as_json
+from syncpoint.coordinator.server.problems import HTTPProblem, problem_response
 
 logger = logging.getLogger("syncpoint.server")
 
-PROBES = ("/healthz", "/readyz")
+PROBE_PATHS = ("/healthz", "/readyz")
 """Probes address the daemon by IP and restart it on failure, so host and rate checks are skipped.
 """
-HEADERS = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
         "font-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; "
@@ -60,129 +68,129 @@ HEADERS = {
 _ORIGIN = re.compile(r"^\w+://[^/?#]*")
 
 
-class _NoLongerIn(Exception):
+class _AccessRevoked(Exception):
     """The client of a streaming response has logged out, or its token is no longer valid."""
 
 
-class Guard:
+class AccessMiddleware:
     """Checks each request and puts `principal`, `session` and `csrf` into its state.
 
     A streaming response is ended as soon as the client's credentials become invalid.
     """
 
-    def __init__(self, app: ASGIApp, entrance: Entrance) -> None:
+    def __init__(self, app: ASGIApp, entrance: Authenticator) -> None:
         self._app = app
         self._entrance = entrance
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         started = False
-        client: Visitor | None = None
-        body = Body(scope, receive)
-        scope = without_root(scope, self._entrance.path)
+        client: AuthenticatedClient | None = None
+        body = RequestBody(scope, receive)
+        scope = strip_root_path(scope, self._entrance.path)
 
         async def guarded_send(message: Message) -> None:
             nonlocal started
             if message["type"] == "http.response.start":
-                await body.throw_away()
+                await body.discard()
                 started = True
                 headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
+                for name, value in SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
-            elif message.get("more_body") and client and not self._entrance.stands(client):
+            elif message.get("more_body") and client and not self._entrance.is_still_valid(client):
                 await send({"type": "http.response.body"})
-                raise _NoLongerIn
+                raise _AccessRevoked
             await send(message)
 
         try:
-            client = await self._look(scope)
-            body.look_at_sizes()
+            client = await self._check_request(scope)
+            body.check_sizes()
             await self._app(scope, body, guarded_send)
-        except _NoLongerIn:
+        except _AccessRevoked:
             pass
         except Exception as error:
-            response = answer(Request(scope), error)
+            response = error_response(Request(scope), error)
             if not started:  # otherwise closing the connection signals the failure
                 await response(scope, receive, guarded_send)
 
-    async def _look(self, scope: Scope) -> Visitor | None:
+    async def _check_request(self, scope: Scope) -> AuthenticatedClient | None:
         authenticator, headers = self._entrance, Headers(scope=scope)
         state = scope.setdefault("state", {})
         state.update(principal=None, session=None, csrf="", root=authenticator.path)
         peer, port = scope.get("client") or ("", 0)
-        address = authenticator.address_of(peer, headers)
+        address = authenticator.client_address(peer, headers)
         scope["client"] = (address, port)
-        is_probe = scope["path"] in PROBES
+        is_probe = scope["path"] in PROBE_PATHS
         host_headers = headers.getlist("host")
-        is_valid_host = len(host_headers) == 1 and is_expected(
+        is_valid_host = len(host_headers) == 1 and is_allowed_host(
             host_headers[0], authenticator.loopback, authenticator.hosts
         )
         if not (is_valid_host or is_probe):
-            raise Problem(
+            raise HTTPProblem(
                 421,
                 "this daemon does not serve the host name "
-                f"{name_of(', '.join(host_headers))[:100]!r}",
+                f"{parse_host_name(', '.join(host_headers))[:100]!r}",
                 "use 127.0.0.1 or localhost, or add the name to `hosts` of the table [serve]",
             )
-        if token_in(headers) is None:  # another site cannot make a browser send a bearer token
-            refuse_other_origin(scope["method"], headers, authenticator.authorities)
+        if (
+            get_bearer_token(headers) is None
+        ):  # another site cannot make a browser send a bearer token
+            check_origin(scope["method"], headers, authenticator.authorities)
         cookies = not _is_api(scope["path"])
-        client = authenticator.recognise(headers, cookies=cookies)
+        client = authenticator.authenticate(headers, cookies=cookies)
         is_counted = not (_is_lra(scope["path"]) and (client or authenticator.open_lra))
         if client is None:
             if is_counted and not is_probe:
-                authenticator.count(f"address {address}")
-            state["refuse"] = partial(authenticator.refuse, headers, address, cookies=cookies)
+                authenticator.check_rate_limit(f"address {address}")
+            state["refuse"] = partial(
+                authenticator.reject_invalid_credentials, headers, address, cookies=cookies
+            )
             return None
         if is_counted:
-            authenticator.count(f"token {client.token.id}")
+            authenticator.check_rate_limit(f"token {client.token.id}")
         state["principal"] = client.principal
         if client.session is not None:
             state.update(session=client.session, csrf=client.session.csrf)
         return client
 
 
-def answer(request: Request, error: Exception) -> Response:
+def error_response(request: Request, error: Exception) -> Response:
     """Convert an exception to problem details on the API, or to an error page elsewhere.
 
     Unauthenticated browsers are redirected to the login page, also on htmx requests.
     """
-    if (
-        isinstance(error, HTTPException)
-        and error.status_code == 404
-        and _has_slash_too_many(request)
-    ):
-        path, question, query = _address_of(request).partition("?")
-        target = f"{top_from(request)}{local(path.rstrip('/'))}{question}{query}"
+    if isinstance(error, HTTPException) and error.status_code == 404 and _has_extra_slash(request):
+        path, question, query = _path_with_query(request).partition("?")
+        target = f"{relative_root(request)}{safe_local_path(path.rstrip('/'))}{question}{query}"
         return RedirectResponse(target, 307)
     problem = _as_problem(error)
-    if _is_api(request.scope["path"]) or token_in(request.headers) is not None:
-        return as_json(problem)
+    if _is_api(request.scope["path"]) or get_bearer_token(request.headers) is not None:
+        return problem_response(problem)
     if problem.status == 401:
         if "hx-request" in request.headers:
             current = _ORIGIN.sub("", request.headers.get("hx-current-url", "/"))
-            current = current.removeprefix(root_of(request))
-            target = f"{top_from(request)}/login?next={quote(current, safe='')}"
+            current = current.removeprefix(get_root_path(request))
+            target = f"{relative_root(request)}/login?next={quote(current, safe='')}"
             return Response(headers={"HX-Redirect": target})
         if "text/html" in request.headers.get("accept", ""):
             if request.headers.get("sec-fetch-site") == "cross-site":
                 # The user may be logged in: browsers withhold the cookie on cross-site links.
-                return onward(request, "One moment", _page_of(request))
-            target = f"{top_from(request)}/login?next={quote(_page_of(request), safe='')}"
+                return render_redirect_page(request, "One moment", _return_path(request))
+            target = f"{relative_root(request)}/login?next={quote(_return_path(request), safe='')}"
             return RedirectResponse(target, 303)
-    return problem_page(request, problem)
+    return render_problem_page(request, problem)
 
 
-def _page_of(request: Request) -> str:
+def _return_path(request: Request) -> str:
     """Return the page to return to after login: the requested URL, or the form's page."""
-    return _address_of(request) if request.method in SAFE else page_above(request)
+    return _path_with_query(request) if request.method in SAFE_METHODS else parent_page(request)
 
 
-def _address_of(request: Request) -> str:
-    path, query = path_of(request), request.scope["query_string"].decode("latin-1")
+def _path_with_query(request: Request) -> str:
+    path, query = get_raw_path(request), request.scope["query_string"].decode("latin-1")
     return f"{path}?{query}" if query else path
 
 
-def _has_slash_too_many(request: Request) -> bool:
+def _has_extra_slash(request: Request) -> bool:
     """Return whether the path would match a route without its trailing slash."""
     path = request.scope["path"]
     scope = {**request.scope, "path": path.rstrip("/") or "/"}
@@ -191,12 +199,12 @@ def _has_slash_too_many(request: Request) -> bool:
     )
 
 
-def _as_problem(error: Exception) -> Problem:
+def _as_problem(error: Exception) -> HTTPProblem:
     match error:
-        case Problem():
+        case HTTPProblem():
             return error
         case HTTPException(status_code=404):
-            return Problem(
+            return HTTPProblem(
                 404,
                 "there is nothing at this address",
                 "begin at /; if a proxy shows the daemon below a path, name that as `path` of the "
@@ -204,19 +212,27 @@ def _as_problem(error: Exception) -> Problem:
             )
         case HTTPException(status_code=405, headers=headers):
             allowed = ", ".join(sorted((headers or {}).get("Allow", "").split(", ")))
-            return Problem(
+            return HTTPProblem(
                 405, "this address takes other methods", f"use {allowed}", headers=headers
             )
         case HTTPException():
-            return Problem(error.status_code, error.detail, headers=error.headers)
+            return HTTPProblem(error.status_code, error.detail, headers=error.headers)
         case LogUnavailable() | AuditUnavailable():
-            return Problem(503, one_line(error), "try again once that is fixed")
+            return HTTPProblem(503, one_line(error), "try again once that is fixed")
         case ConfigurationError():
-            return Problem(500, one_line(error))
-    place = raised_at(error)
+            return HTTPProblem(500, one_line(error))
+    place = format_traceback_locations(error)
     message = "a request failed: %s at %s"
-    log_event(logger, logging.ERROR, "request-failed", message, kind_of(error), place, place=place)
-    return Problem(
+    log_event(
+        logger,
+        logging.ERROR,
+        "request-failed",
+        message,
+        describe_error_type(error),
+        place,
+        place=place,
+    )
+    return HTTPProblem(
         500,
         "internal error in the daemon; your request is not the cause",
         "see the daemon's log",

@@ -13,18 +13,18 @@ from ipaddress import ip_address, ip_network
 
 _LABEL = r"[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
-PORTS_LEFT_OUT = ("80", "443")
+DEFAULT_PORTS = ("80", "443")
 """Ports that browsers omit from an authority."""
 
 
-def name_of(host: str) -> str:
+def parse_host_name(host: str) -> str:
     """Return the lowercase host name of a `Host` header or authority, without the port."""
     name, colon, port = host.lower().rpartition(":")
     name = name if colon and port.isdigit() else host.lower()
     return name.strip("[]").removesuffix(".")
 
 
-def authority_of(entry: str) -> str:
+def normalize_authority(entry: str) -> str:
     """Return the authority that browsers send for an entry of `hosts`.
 
     The entry may be a full URL. Default ports are dropped. The result is empty if no request can
@@ -35,24 +35,24 @@ def authority_of(entry: str) -> str:
             return ""
     text = re.split(r"[/?#]", entry.strip().rpartition("://")[2])[0]
     with suppress(ValueError):  # IPv6 addresses contain colons
-        return _written(str(ip_address(text.strip("[]"))))
+        return _bracket_ipv6(str(ip_address(text.strip("[]"))))
     name, _, port = text.rpartition(":") if re.search(r":\d+$", text) else (text, "", "")
     try:
         name = name.removesuffix(".").encode("idna").decode().lower()
     except UnicodeError:
         return ""
     with suppress(ValueError):
-        name = _written(str(ip_address(name.strip("[]"))))
+        name = _bracket_ipv6(str(ip_address(name.strip("[]"))))
     if not name.startswith("[") and _NAME.fullmatch(name) is None:
         return ""
-    return f"{name}:{port}" if port and port not in PORTS_LEFT_OUT else name
+    return f"{name}:{port}" if port and port not in DEFAULT_PORTS else name
 
 
-def _written(address: str) -> str:
+def _bracket_ipv6(address: str) -> str:
     return f"[{address}]" if ":" in address else address
 
 
-def is_this_machine(name: str) -> bool:
+def is_loopback_host(name: str) -> bool:
     """Return whether a host name is `localhost` or a loopback address."""
     if name == "localhost":
         return True
@@ -62,10 +62,10 @@ def is_this_machine(name: str) -> bool:
         return False
 
 
-def is_expected(host: str, loopback: bool, allowed: Collection[str]) -> bool:
+def is_allowed_host(host: str, loopback: bool, allowed: Collection[str]) -> bool:
     """Return whether a `Host` header is acceptable.
 
     On a non-loopback listener any name is accepted, unless `allowed` lists some.
     """
-    name = name_of(host)
-    return name in allowed or is_this_machine(name) or not (loopback or allowed)
+    name = parse_host_name(host)
+    return name in allowed or is_loopback_host(name) or not (loopback or allowed)

@@ -9,33 +9,33 @@ from collections.abc import Callable
 from starlette.datastructures import Headers
 from starlette.types import Message, Receive, Scope
 
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.problems import HTTPProblem
 
-HEADERS_MAX = 32_768
-BODY_MAX = 1_048_576
-BODY_SECONDS_MAX = 20.0
-SURPLUS = 64
+MAX_HEADER_BYTES = 32_768
+MAX_BODY_BYTES = 1_048_576
+BODY_TIMEOUT = 20.0
+DISCARD_FACTOR = 64
 """Up to this multiple of `MAX_BODY_BYTES` is read and discarded from an oversized request."""
-CLOSE = {"Connection": "close"}
+CLOSE_CONNECTION = {"Connection": "close"}
 """Header for the response to an incomplete request, whose remainder is not read."""
 
 BURST_SECONDS = 4.0
 """An idle client may send this many seconds' worth of requests in a burst."""
-KNOWN_MAX = 10_000
-FAILURES_SECONDS = 60.0
-WAIT_FIRST = 0.25
-WAIT_MOST = 4.0
+MAX_TRACKED_CLIENTS = 10_000
+FAILURE_WINDOW_SECONDS = 60.0
+INITIAL_LOGIN_DELAY = 0.25
+MAX_LOGIN_DELAY = 4.0
 
 
-class Rates:
+class RateLimiter:
     """Limits each client to `per_second` requests per second."""
 
     def __init__(self, per_second: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._pause = 1 / per_second
+        self._interval = 1 / per_second
         self._clock = clock
         self._due: dict[str, float] = {}
 
-    def wait(self, client: str) -> float:
+    def acquire(self, client: str) -> float:
         """Count a request and return 0, or return the seconds until one is allowed.
 
         Each request advances the client's due time by one interval. The due time may be ahead of
@@ -44,31 +44,31 @@ class Rates:
         now = self._clock()
         due = max(self._due.pop(client, now), now)
         ahead = due - now - BURST_SECONDS
-        self._due[client] = due if ahead > 0 else due + self._pause
-        if len(self._due) > KNOWN_MAX:
+        self._due[client] = due if ahead > 0 else due + self._interval
+        if len(self._due) > MAX_TRACKED_CLIENTS:
             del self._due[next(iter(self._due))]
         return max(ahead, 0.0)
 
 
-class Failures:
+class LoginThrottle:
     """Exponential delay for failed logins from one address. Valid tokens are never delayed."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._seen: dict[str, tuple[int, float]] = {}
+        self._failures: dict[str, tuple[int, float]] = {}
 
-    def wait(self, address: str) -> float:
+    def record_failure(self, address: str) -> float:
         """Count a failed login and return the seconds by which to delay its response."""
         now = self._clock()
-        count, expires_at = self._seen.pop(address, (0, now))
+        count, expires_at = self._failures.pop(address, (0, now))
         count = count + 1 if now < expires_at else 1
-        self._seen[address] = count, now + FAILURES_SECONDS
-        if len(self._seen) > KNOWN_MAX:
-            del self._seen[next(iter(self._seen))]
-        return min(WAIT_FIRST * 2.0 ** min(count - 1, 10), WAIT_MOST)
+        self._failures[address] = count, now + FAILURE_WINDOW_SECONDS
+        if len(self._failures) > MAX_TRACKED_CLIENTS:
+            del self._failures[next(iter(self._failures))]
+        return min(INITIAL_LOGIN_DELAY * 2.0 ** min(count - 1, 10), MAX_LOGIN_DELAY)
 
 
-class Body:
+class RequestBody:
     """An ASGI `receive` wrapper that raises `HTTPProblem` if the body is too large or too slow.
 
     There is no limit once the body is complete, because streaming responses wait for the
@@ -78,58 +78,71 @@ class Body:
     def __init__(self, scope: Scope, receive: Receive) -> None:
         self._scope = scope
         self._receive = receive
-        self._until = asyncio.get_running_loop().time() + BODY_SECONDS_MAX
+        self._deadline = asyncio.get_running_loop().time() + BODY_TIMEOUT
         self._received = 0
         headers = Headers(scope=scope)
         has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
-        self._is_awaited = has_body and headers.get("expect", "").lower() != "100-continue"
+        self._is_expected = has_body and headers.get("expect", "").lower() != "100-continue"
         self._is_complete = False
 
-    def look_at_sizes(self) -> None:
+    def check_sizes(self) -> None:
         """Raise `HTTPProblem` if the headers are too large or declare an invalid body size."""
-        _look_at_sizes(self._scope)
+        _check_sizes(self._scope)
 
     async def __call__(self) -> Message:
         if self._is_complete:
             return await self._receive()
         try:
-            async with asyncio.timeout_at(self._until):
+            async with asyncio.timeout_at(self._deadline):
                 message = await self._receive()
         except TimeoutError:
-            detail = f"the request did not arrive within {BODY_SECONDS_MAX:g} s"
-            raise Problem(408, detail, "send it again", headers=CLOSE) from None
+            detail = f"the request did not arrive within {BODY_TIMEOUT:g} s"
+            raise HTTPProblem(408, detail, "send it again", headers=CLOSE_CONNECTION) from None
         self._received += len(message.get("body", b""))
         self._is_complete = not message.get("more_body", False)
-        if self._received > BODY_MAX:
+        if self._received > MAX_BODY_BYTES:
             raise _too_large()
         return message
 
-    async def throw_away(self) -> None:
+    async def discard(self) -> None:
         """Read and drop the rest of the body, up to a limit.
 
         Call this before responding: a client that is disconnected while sending never sees the
         response.
         """
-        while self._is_awaited and not self._is_complete and self._received < SURPLUS * BODY_MAX:
+        while (
+            self._is_expected
+            and not self._is_complete
+            and self._received < DISCARD_FACTOR * MAX_BODY_BYTES
+        ):
             try:
                 await self()
-            except Problem as problem:
+            except HTTPProblem as problem:
                 if problem.status == 408:
                     return
 
 
-def _look_at_sizes(scope: Scope) -> None:
+def _check_sizes(scope: Scope) -> None:
     """Raise `HTTPProblem` if the headers are too large or declare an invalid body size."""
     headers = Headers(scope=scope)
     length = headers.get("content-length", "0")
-    if not length.isdecimal() or int(length) > BODY_MAX:
+    if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
         raise _too_large()
     if "content-length" in headers and "transfer-encoding" in headers:
         # A proxy may disagree about where the request ends (request smuggling).
-        raise Problem(400, "the request states its length in two ways", headers=CLOSE)
-    if sum(len(name) + len(value) for name, value in scope["headers"]) > HEADERS_MAX:
-        raise Problem(431, f"a request may have {HEADERS_MAX} bytes of headers", headers=CLOSE)
+        raise HTTPProblem(
+            400, "the request states its length in two ways", headers=CLOSE_CONNECTION
+        )
+    if sum(len(name) + len(value) for name, value in scope["headers"]) > MAX_HEADER_BYTES:
+        raise HTTPProblem(
+            431, f"a request may have {MAX_HEADER_BYTES} bytes of headers", headers=CLOSE_CONNECTION
+        )
 
 
-def _too_large() -> Problem:
-    return Problem(413, f"a request may have {BODY_MAX} bytes", "send less at once", headers=CLOSE)
+def _too_large() -> HTTPProblem:
+    return HTTPProblem(
+        413,
+        f"a request may have {MAX_BODY_BYTES} bytes",
+        "send less at once",
+        headers=CLOSE_CONNECTION,
+    )

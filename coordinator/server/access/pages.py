@@ -9,21 +9,21 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.types import Scope
 
-from syncpoint.coordinator.server.access.forgery import csrf_of
-from syncpoint.coordinator.server.problems import Problem
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.server.access.forgery import get_csrf_token
+from syncpoint.coordinator.server.problems import HTTPProblem
+from syncpoint.coordinator.texts import escape_text
 
-STYLE = "/login.css"
+STYLESHEET_PATH = "/login.css"
 
 
-def templates(package: str, **options: Any) -> Environment:
+def create_template_environment(package: str, **options: Any) -> Environment:
     """Create a Jinja environment for a package that renders invisible characters as escapes.
 
     `{{ text | e }}` bypasses that, for form fields whose value must round-trip.
     """
 
     def finalize(value: object) -> object:
-        return visible(value) if type(value) is str else value
+        return escape_text(value) if type(value) is str else value
 
     return Environment(
         loader=PackageLoader(package),
@@ -34,28 +34,28 @@ def templates(package: str, **options: Any) -> Environment:
     )
 
 
-_templates = templates("syncpoint.coordinator.server.access")
+_templates = create_template_environment("syncpoint.coordinator.server.access")
 
 
-def page(request: Request, name: str, status: int = 200, **values: object) -> Response:
+def render_page(request: Request, name: str, status: int = 200, **values: object) -> Response:
     """Render one of this package's templates, passing `csrf` for its forms."""
-    root = top_from(request)
+    root = relative_root(request)
     text = _templates.get_template(name).render(
-        csrf=csrf_of(request), root=root, style=f"{root}{STYLE}", **values
+        csrf=get_csrf_token(request), root=root, style=f"{root}{STYLESHEET_PATH}", **values
     )
     return HTMLResponse(text, status)
 
 
-def onward(request: Request, title: str, target: str) -> Response:
+def render_redirect_page(request: Request, title: str, target: str) -> Response:
     """Render a page that immediately navigates to another page of the daemon.
 
     An HTTP redirect would not do: browsers withhold the SameSite cookie throughout a navigation
     that started on another site.
     """
-    return page(request, "onward.html", title=title, next=local(target))
+    return render_page(request, "onward.html", title=title, next=safe_local_path(target))
 
 
-def local(target: str | None) -> str:
+def safe_local_path(target: str | None) -> str:
     """Return `target` if it is a local path other than the login page, and "/" otherwise."""
     if (
         target
@@ -68,13 +68,13 @@ def local(target: str | None) -> str:
     return "/"
 
 
-def root_of(request: Request) -> str:
+def get_root_path(request: Request) -> str:
     """Return the path prefix under which a proxy exposes the daemon, or an empty string."""
     root: str = request.scope["state"].get("root", "")
     return root
 
 
-def without_root(scope: Scope, root: str) -> Scope:
+def strip_root_path(scope: Scope, root: str) -> Scope:
     """Remove the root path from a request, unless a proxy has already done so."""
     raw = scope["raw_path"].decode("latin-1")
     if not root or not f"{raw}/".startswith(f"{root}/"):
@@ -83,36 +83,36 @@ def without_root(scope: Scope, root: str) -> Scope:
     return {**scope, "raw_path": raw.encode("latin-1"), "path": path}
 
 
-def top_from(request: Request) -> str:
+def relative_root(request: Request) -> str:
     """Return a link prefix that also works under a root path that is not configured.
 
     In that case the prefix is relative to the requested page, and logging in reports which setting
     is missing.
     """
-    up = "/".join([".."] * (path_of(request).count("/") - 1)) or "."
-    return root_of(request) or up
+    up = "/".join([".."] * (get_raw_path(request).count("/") - 1)) or "."
+    return get_root_path(request) or up
 
 
-def path_of(request: Request) -> str:
+def get_raw_path(request: Request) -> str:
     """Return the undecoded request path; decoding could change the meaning of an id in it."""
     path: str = request.scope["raw_path"].decode("latin-1")
     return path
 
 
-def page_above(request: Request) -> str:
+def parent_page(request: Request) -> str:
     """Return the parent path: the page of an action's target, or the list for an item."""
-    return local(path_of(request).rpartition("/")[0])
+    return safe_local_path(get_raw_path(request).rpartition("/")[0])
 
 
-def problem_page(request: Request, problem: Problem) -> Response:
+def render_problem_page(request: Request, problem: HTTPProblem) -> Response:
     """Render a problem as an HTML error page."""
-    parent = page_above(request)
-    response = page(request, "problem.html", problem.status, problem=problem, above=parent)
+    parent = parent_page(request)
+    response = render_page(request, "problem.html", problem.status, problem=problem, above=parent)
     response.headers.update(problem.headers)
     return response
 
 
-def style() -> Response:
+def render_stylesheet() -> Response:
     """Return the style sheet for the login and error pages."""
     text = _templates.get_template("login.css").render()
     return Response(text, media_type="text/css", headers={"Cache-Control": "max-age=3600"})

@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from syncpoint.coordinator.server.access.forgery import refuse_forged
+from syncpoint.coordinator.server.access.forgery import check_csrf_token
 from syncpoint.coordinator.server.principal import Principal, Role
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.problems import HTTPProblem
 
 LRA_PATH = "/lra-coordinator"
 """Path of the LRA coordinator. Clients depend on this exact name."""
@@ -30,7 +30,7 @@ class GuardedRoute(Route):
         self.role = role
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await super().handle(scope, await _admit(scope, receive, self.role), send)
+        await super().handle(scope, await _authorize(scope, receive, self.role), send)
 
 
 class GuardedMount(Mount):
@@ -41,7 +41,7 @@ class GuardedMount(Mount):
         self.role = role
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await super().handle(scope, await _admit(scope, receive, self.role), send)
+        await super().handle(scope, await _authorize(scope, receive, self.role), send)
 
 
 def route(
@@ -63,36 +63,38 @@ def mount(path: str, app: ASGIApp, *, role: Role | None) -> BaseRoute:
     return GuardedMount(path, app, role)
 
 
-def principal_of(request: Request) -> Principal:
+def require_principal(request: Request) -> Principal:
     """Return the caller, or raise a 401 problem. Always succeeds on routes that require a role."""
-    principal = visitor_of(request)
+    principal = get_principal(request)
     if principal is None:
         headers = {"WWW-Authenticate": "Bearer"}
-        raise Problem(401, "you are not logged in", _SEND, headers=headers)
+        raise HTTPProblem(401, "you are not logged in", _LOGIN_HINT, headers=headers)
     return principal
 
 
-def visitor_of(request: Request) -> Principal | None:
+def get_principal(request: Request) -> Principal | None:
     """Return the caller, or None if the request is anonymous."""
     principal: Principal | None = request.scope["state"].get("principal")
     return principal
 
 
-_SEND = "log in, or send `Authorization: Bearer TOKEN`, with one from `syncpoint token create`"
+_LOGIN_HINT = (
+    "log in, or send `Authorization: Bearer TOKEN`, with one from `syncpoint token create`"
+)
 
 
-async def _admit(scope: Scope, receive: Receive, role: Role | None) -> Receive:
+async def _authorize(scope: Scope, receive: Receive, role: Role | None) -> Receive:
     """Check role and CSRF token, or raise `HTTPProblem`; return the `receive` to use afterwards."""
     if role is None:
         return receive
     if reject := scope["state"].get("refuse"):
         await reject()
-    principal = principal_of(Request(scope))
+    principal = require_principal(Request(scope))
     if not principal.may(role):
-        raise Problem(
+        raise HTTPProblem(
             403,
             f"this needs the role {role}, and {principal.name} has {principal.role}",
             "ask an administrator for a token with that role: `syncpoint token create NAME --role "
             f"{role}`",
         )
-    return await refuse_forged(scope, receive)
+    return await check_csrf_token(scope, receive)

@@ -9,49 +9,51 @@ from collections.abc import Iterator
 from pathlib import Path
 from shlex import quote
 
-from syncpoint.coordinator.config import Serve
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.access.folder import SESSION_KEY
-from syncpoint.coordinator.server.access.hosts import authority_of, is_this_machine
+from syncpoint.coordinator.server.access.folder import SESSION_KEY_FILE
+from syncpoint.coordinator.server.access.hosts import is_loopback_host, normalize_authority
 
 logger = logging.getLogger("syncpoint.server")
 
 
-def warn(config: Serve) -> None:
+def log_serve_warnings(config: ServerConfig) -> None:
     """Log the findings of `check_serve_config` as warnings."""
-    for finding in look_around(config):
+    for finding in check_serve_config(config):
         arguments = (finding.subject, finding.message, finding.fix)
         log_event(
             logger, logging.WARNING, "set-up", "%s: %s: %s", *arguments, setting=finding.subject
         )
 
 
-def look_around(config: Serve) -> Iterator[Finding]:
+def check_serve_config(config: ServerConfig) -> Iterator[Finding]:
     """Yield findings for ineffective or unsafe settings. None of them prevents startup."""
     for entry in config.hosts:
-        if not authority_of(entry):
+        if not normalize_authority(entry):
             yield Finding(
                 "hosts",
                 Level.NOTE,
                 f"no request can match {entry!r}, so this entry allows nothing",
                 "write each name in full, as it appears in the browser, such as 'sync.example'",
             )
-    if config.hosts and not config.proxies and is_this_machine(config.host):
+    if config.hosts and not config.proxies and is_loopback_host(config.host):
         yield Finding(
             "proxies",
             Level.NOTE,
             "all clients behind the proxy count as one client, and share one rate limit",
             'name the proxy in the table [serve], for instance `proxies = ["127.0.0.1"]`',
         )
-    if config.open_metrics and (config.hosts or config.proxies or not is_this_machine(config.host)):
+    if config.open_metrics and (
+        config.hosts or config.proxies or not is_loopback_host(config.host)
+    ):
         yield Finding(
             "open_metrics",
             Level.NOTE,
             "everybody that reaches the daemon or its proxy can read /metrics",
             "give Prometheus a token with the reader role, and remove `open_metrics`",
         )
-    if config.open_lra and (config.hosts or config.proxies or not is_this_machine(config.host)):
+    if config.open_lra and (config.hosts or config.proxies or not is_loopback_host(config.host)):
         yield Finding(
             "open_lra",
             Level.NOTE,
@@ -67,14 +69,14 @@ def look_around(config: Serve) -> Iterator[Finding]:
             "loopback port of this machine",
             "set `lra_loopback = false`, and list local participants in `lra_callbacks`",
         )
-    if config.key and is_open(Path(config.key)):
+    if config.key and is_accessible_to_others(Path(config.key)):
         yield Finding(
             "key",
             Level.NOTE,
             f"other users may read {config.key}, and could impersonate the daemon",
             f"`chmod 600 {quote(config.key)}`, or set the mode 0400 where a container mounts it",
         )
-    if is_open(session_key := Path(config.folder) / SESSION_KEY):
+    if is_accessible_to_others(session_key := Path(config.folder) / SESSION_KEY_FILE):
         yield Finding(
             "folder",
             Level.NOTE,
@@ -84,7 +86,7 @@ def look_around(config: Serve) -> Iterator[Finding]:
         )
 
 
-def is_open(file: Path) -> bool:
+def is_accessible_to_others(file: Path) -> bool:
     """Return whether a file's permissions let other users access it.
 
     Group access counts only if this user owns the file, since a file owned by root, for example, is

@@ -18,15 +18,15 @@ from pathlib import Path
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import one_at_a_time, replace_file
+from syncpoint.coordinator.runtime.files import exclusive_file_lock, replace_file
 from syncpoint.coordinator.server.principal import Role
 
-SHAPE = re.compile(r"syncpoint_([0-9a-f]{12})_([0-9a-f]{64})")
-NAME = re.compile(r"[\w.@+-]{1,64}")
+TOKEN_PATTERN = re.compile(r"syncpoint_([0-9a-f]{12})_([0-9a-f]{64})")
+NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
 DAY_MS = 86_400_000
 
 
-class Token(msgspec.Struct, frozen=True):
+class AccessToken(msgspec.Struct, frozen=True):
     """The stored form of a token. Times are wall-clock milliseconds on this machine."""
 
     id: str
@@ -41,15 +41,15 @@ class Token(msgspec.Struct, frozen=True):
         return now_ms() >= self.expires_ms
 
 
-class Tokens:
+class TokenStore:
     """The tokens in one file, which need not exist."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._seen: tuple[int, ...] = ()
-        self._known: dict[str, Token] = {}
+        self._file_version: tuple[int, ...] = ()
+        self._by_id: dict[str, AccessToken] = {}
 
-    def create(self, name: str, role: Role, days: float) -> tuple[Token, str]:
+    def create(self, name: str, role: Role, days: float) -> tuple[AccessToken, str]:
         """Create a token and return it with its text, which cannot be recovered later.
 
         The file's directory must exist.
@@ -57,27 +57,27 @@ class Tokens:
         Raises:
             ConfigurationError: The name is invalid.
         """
-        if NAME.fullmatch(name) is None:
+        if NAME_PATTERN.fullmatch(name) is None:
             raise ConfigurationError(
                 f"a token's name is {name!r}: give 1 to 64 letters, digits and any of . _ @ + -"
             )
         secret, now = secrets.token_hex(32), now_ms()
         expires = now + int(days * DAY_MS)
-        token = Token(secrets.token_hex(6), name, role, digest(secret), now, expires)
-        with one_at_a_time(self._lock):
+        token = AccessToken(secrets.token_hex(6), name, role, hash_secret(secret), now, expires)
+        with exclusive_file_lock(self._lock_path):
             self._write([*self.all(), token])
         return token, f"syncpoint_{token.id}_{secret}"
 
-    def revoke(self, name_or_id: str) -> list[Token]:
+    def revoke(self, name_or_id: str) -> list[AccessToken]:
         """Revoke the token with this id, or all tokens with this name, and return them."""
-        with one_at_a_time(self._lock):
+        with exclusive_file_lock(self._lock_path):
             tokens = self.all()
             dropped = [token for token in tokens if name_or_id in (token.id, token.name)]
             if dropped:
                 self._write([token for token in tokens if token not in dropped])
         return dropped
 
-    def all(self) -> list[Token]:
+    def all(self) -> list[AccessToken]:
         """Return all unrevoked tokens, including expired ones, oldest first.
 
         Raises:
@@ -86,11 +86,14 @@ class Tokens:
         try:
             stat = self.path.stat()
             file_version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
-            if file_version != self._seen:
-                tokens = msgspec.json.decode(self.path.read_bytes(), type=list[Token])
-                self._seen, self._known = file_version, {token.id: token for token in tokens}
+            if file_version != self._file_version:
+                tokens = msgspec.json.decode(self.path.read_bytes(), type=list[AccessToken])
+                self._file_version, self._by_id = (
+                    file_version,
+                    {token.id: token for token in tokens},
+                )
         except FileNotFoundError:
-            self._seen, self._known = (), {}
+            self._file_version, self._by_id = (), {}
         except PermissionError as error:
             raise ConfigurationError(
                 f"this user may not read the tokens in {self.path}: do this as the daemon's user"
@@ -100,35 +103,35 @@ class Tokens:
                 f"the tokens in {self.path} cannot be read ({error}), so every login is refused: "
                 "restore the file, or delete it and create new ones"
             ) from error
-        return list(self._known.values())
+        return list(self._by_id.values())
 
-    def get(self, id: str) -> Token | None:
+    def get(self, id: str) -> AccessToken | None:
         """Return the token with this id, or None if it is unknown, expired or revoked."""
         self.all()
-        token = self._known.get(id)
+        token = self._by_id.get(id)
         return None if token is None or token.expired else token
 
-    def find(self, text: str) -> Token | None:
+    def find(self, text: str) -> AccessToken | None:
         """Verify a token's text and return its entry, or None if it is not valid."""
-        parts = SHAPE.fullmatch(text)
+        parts = TOKEN_PATTERN.fullmatch(text)
         if parts is None:
             return None
         token = self.get(parts[1])
         # Compare even for an unknown id, so that timing reveals nothing.
         matches = hmac.compare_digest(
-            digest(parts[2]), digest("") if token is None else token.digest
+            hash_secret(parts[2]), hash_secret("") if token is None else token.digest
         )
         return token if matches else None
 
     @property
-    def _lock(self) -> Path:
+    def _lock_path(self) -> Path:
         return self.path.with_name("lock")
 
-    def _write(self, tokens: Sequence[Token]) -> None:
+    def _write(self, tokens: Sequence[AccessToken]) -> None:
         replace_file(self.path, msgspec.json.format(msgspec.json.encode(tokens)) + b"\n")
 
 
-def digest(secret: str) -> str:
+def hash_secret(secret: str) -> str:
     """Return the SHA-256 digest that is stored in place of a secret."""
     return hashlib.sha256(secret.encode()).hexdigest()
 

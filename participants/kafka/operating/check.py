@@ -11,25 +11,25 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.participants.kafka.connections import Connections, KafkaUnavailable
-from syncpoint.participants.kafka.location import Location, Mode
+from syncpoint.participants.kafka.connections import BrokerConnectionPool, KafkaUnavailable
+from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
 from syncpoint.participants.kafka.operating.cluster_facts import TRANSACTION_LOG, read_cluster
-from syncpoint.participants.kafka.operating.findings import Judge
+from syncpoint.participants.kafka.operating.findings import KafkaCheckRules
 from syncpoint.participants.kafka.operating.waiting_readers import OFFSETS_TOPIC
 
-INSPECTION_SECONDS_MAX = 20.0
+CHECK_TIMEOUT = 20.0
 
 
-async def inspect(
-    name: str, config: Location, mode: Mode, log: LogId | None, settings: Settings
+async def check_cluster(
+    name: str, config: KafkaConnectionConfig, mode: KafkaMode, log: LogId | None, settings: Settings
 ) -> list[Finding]:
     """Check everything that the participant's own principal can read.
 
     Read-only. Broker failures are returned as findings, not raised.
     """
-    connections = Connections(name, config)
+    connections = BrokerConnectionPool(name, config)
     try:
-        async with asyncio.timeout(INSPECTION_SECONDS_MAX):
+        async with asyncio.timeout(CHECK_TIMEOUT):
             cluster_info = await read_cluster(connections, config, log)
     except KafkaUnavailable as error:
         fix = "start the brokers, or correct bootstrap_servers and security_protocol"
@@ -38,15 +38,15 @@ async def inspect(
         message, _, fix = one_line(error).partition(". Fix: ")
         return [Finding("connection", Level.MUST_CHANGE, message, fix or "see the brokers' log")]
     except TimeoutError:
-        message = f"{config} does not answer within {INSPECTION_SECONDS_MAX:g} s"
+        message = f"{config} does not answer within {CHECK_TIMEOUT:g} s"
         fix = "check the brokers and the network"
         return [Finding("connection", Level.MUST_CHANGE, message, fix)]
     finally:
         await connections.close()
-    return list(Judge(cluster_info, str(config), mode, log, settings).findings())
+    return list(KafkaCheckRules(cluster_info, str(config), mode, log, settings).findings())
 
 
-def role_sql(name: str, config: Location) -> str:
+def acl_commands(name: str, config: KafkaConnectionConfig) -> str:
     """Return the kafka-acls.sh commands that grant the minimum ACLs the participant needs.
 
     The principal is the configured SASL user.

@@ -14,100 +14,107 @@ from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.kafka.features import TRANSACTION_VERSION
 from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.ids import VERSION_NEEDED
-from syncpoint.participants.kafka.location import Mode
+from syncpoint.participants.kafka.ids import MIN_TRANSACTION_VERSION
+from syncpoint.participants.kafka.location import KafkaMode
 from syncpoint.participants.kafka.operating.cluster_facts import (
     TRANSACTION_LOG,
-    ClusterFacts,
-    OpenTransaction,
-    Topic,
+    KafkaClusterInfo,
+    OpenKafkaTransaction,
+    TopicInfo,
 )
-from syncpoint.participants.kafka.operating.lost_markers import lost_findings
+from syncpoint.participants.kafka.operating.lost_markers import hanging_findings
 from syncpoint.participants.kafka.operating.words import (
-    NAMES_MAX,
-    alter,
-    count,
-    in_the_file,
-    more_than,
-    names_of,
-    span,
+    MAX_NAMES,
+    alter_topic_command,
+    format_duration,
+    format_names,
+    format_overflow,
+    pluralize,
+    server_properties_hint,
 )
 from syncpoint.participants.kafka.timeouts import (
-    FOR_EVER_MS,
+    DEFAULT_MAX_TIMEOUT_MS,
     LAST_RESOURCE_TIMEOUTS_MS,
-    STOCK_MAX_MS,
+    NO_TIMEOUT_MS,
 )
 
 LIST_TRANSACTIONS_OF_4_1 = 2
 """The ListTransactions version introduced by Kafka 4.1."""
 
-ID_BYTES = 1_000
+BYTES_PER_ID = 1_000
 """Approximate broker memory per transactional id."""
-STOCK_EXPIRATION_MS = 7 * 24 * 3600 * 1000
+DEFAULT_ID_EXPIRATION_MS = 7 * 24 * 3600 * 1000
 """Kafka's default `transactional.id.expiration.ms`."""
 
-_REPLICAS_WANTED, _IN_SYNC_WANTED = 3, 2
+_RECOMMENDED_REPLICAS, _RECOMMENDED_MIN_ISR = 3, 2
 
 
-class Judge:
+class KafkaCheckRules:
     """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands."""
 
     def __init__(
-        self, info: ClusterFacts, servers: str, mode: Mode, log: LogId | None, settings: Settings
+        self,
+        info: KafkaClusterInfo,
+        servers: str,
+        mode: KafkaMode,
+        log: LogId | None,
+        settings: Settings,
     ) -> None:
-        self._seen = info
-        self._location = servers
+        self._info = info
+        self._servers = servers
         self._mode = mode
         self._log = log
         self._settings = settings
 
     def findings(self) -> Iterator[Finding]:
         """Yield all findings in display order."""
-        yield self._connection()
-        yield from self._silent()
-        yield from self._versions()
-        yield from self._rights()
-        yield from self._timeout()
-        yield from self._transaction_log()
-        yield from self._replicas()
-        yield from self._elections()
-        yield from self._expiration()
-        yield from self._ids()
-        yield from self._offsets()
-        yield from self._retention()
-        yield from self._transactions()
-        yield from lost_findings(self._seen.lost, self._location)
+        yield self._check_connection()
+        yield from self._check_reachability()
+        yield from self._check_versions()
+        yield from self._check_acls()
+        yield from self._check_max_timeout()
+        yield from self._check_transaction_log()
+        yield from self._check_replication()
+        yield from self._check_unclean_elections()
+        yield from self._check_id_expiration()
+        yield from self._check_id_pooling()
+        yield from self._check_offset_retention()
+        yield from self._check_retention()
+        yield from self._check_open_transactions()
+        yield from hanging_findings(self._info.hanging, self._servers)
 
-    def _connection(self) -> Finding:
-        brokers = self._seen.brokers
-        topics = [topic for topic in self._seen.topics if not topic.is_internal]
+    def _check_connection(self) -> Finding:
+        brokers = self._info.brokers
+        topics = [topic for topic in self._info.topics if not topic.is_internal]
         message = (
-            f"{count(len(brokers), 'broker')} at {self._location}, {count(len(topics), 'topic')}"
+            f"{pluralize(len(brokers), 'broker')} at {self._servers}, "
+            f"{pluralize(len(topics), 'topic')}"
         )
         return Finding("connection", Level.OK, f"{message}; mode {self._mode}")
 
-    def _silent(self) -> Iterator[Finding]:
-        if unreachable := [broker for broker in self._seen.brokers if broker.silent]:
+    def _check_reachability(self) -> Iterator[Finding]:
+        if unreachable := [broker for broker in self._info.brokers if broker.error]:
             message = "; ".join(
-                f"{broker.number} at {broker.address}: {broker.silent}" for broker in unreachable
+                f"{broker.number} at {broker.address}: {broker.error}" for broker in unreachable
             )
-            yield _must(
+            yield _must_change(
                 "brokers",
                 f"recovery needs all brokers, and some cannot be reached from here: {message}",
                 "start them; or correct advertised.listeners in their server.properties, which "
                 "must be addresses that this machine can reach, and restart them",
             )
 
-    def _versions(self) -> Iterator[Finding]:
+    def _check_versions(self) -> Iterator[Finding]:
         max_versions = {
             broker.number: broker.versions.get(LIST_TRANSACTIONS_KEY, (0, -1))[1]
-            for broker in self._seen.brokers
-            if not broker.silent
+            for broker in self._info.brokers
+            if not broker.error
         }
         if old := [number for number, max_version in max_versions.items() if max_version < 0]:
-            yield _must(
+            yield _must_change(
                 "version",
-                f"{_brokers(old)} older than Kafka 3.0: open transactions cannot be listed there, "
+                f"{_format_brokers_with_verb(old)} older than Kafka 3.0: open transactions "
+                "cannot be listed there, "
                 "so that nothing can be recovered",
                 "upgrade every broker to 4.1 or newer (3.0 with mode last_resource)",
             )
@@ -117,10 +124,11 @@ class Judge:
             for number, max_version in max_versions.items()
             if max_version < LIST_TRANSACTIONS_OF_4_1
         ]
-        if old and self._mode is Mode.PREPARED:
-            yield _must(
+        if old and self._mode is KafkaMode.PREPARED:
+            yield _must_change(
                 "version",
-                f"{_brokers(old)} older than Kafka 4.1: there every transaction is aborted after "
+                f"{_format_brokers_with_verb(old)} older than Kafka 4.1: there every "
+                "transaction is aborted after "
                 "24.8 days at the latest, whatever was decided",
                 'upgrade every broker to 4.1 or newer, or use mode="last_resource" or "outbox"',
             )
@@ -129,18 +137,18 @@ class Judge:
             message = "3.0 or newer" if old else "4.1 or newer"
             yield Finding("version", Level.OK, f"every broker is Kafka {message}")
 
-    def _rights(self) -> Iterator[Finding]:
-        info = self._seen
-        if info.lacking:
-            yield _must(
+    def _check_acls(self) -> Iterator[Finding]:
+        info = self._info
+        if info.missing_acls:
+            yield _must_change(
                 "rights",
-                f"this user lacks {' and '.join(info.lacking)}: nothing can be recovered",
+                f"this user lacks {' and '.join(info.missing_acls)}: nothing can be recovered",
                 "run the commands that `syncpoint check --role-sql` prints",
             )
         hidden = [
             resource.number
             for resource in info.brokers
-            if not resource.silent and resource.settings is None
+            if not resource.error and resource.settings is None
         ]
         topics = [
             resource.name
@@ -149,8 +157,8 @@ class Judge:
             and (resource.name == TRANSACTION_LOG or not resource.is_internal)
         ]
         if hidden or topics:
-            parts = [f"of {count(len(hidden), 'broker')}"] if hidden else []
-            parts += [f"of {count(len(topics), 'topic')}"] if topics else []
+            parts = [f"of {pluralize(len(hidden), 'broker')}"] if hidden else []
+            parts += [f"of {pluralize(len(topics), 'topic')}"] if topics else []
             yield Finding(
                 "settings",
                 Level.NOTE,
@@ -160,23 +168,27 @@ class Judge:
                 "topics; `syncpoint check --role-sql` prints the commands that give it",
             )
 
-    def _timeout(self) -> Iterator[Finding]:
+    def _check_max_timeout(self) -> Iterator[Finding]:
         name = "transaction.max.timeout.ms"
-        values = {number: int(value) for number, value in self._seen.values(name).items()}
+        values = {number: int(value) for number, value in self._info.values(name).items()}
         if not values:
             return
         lowest = min(values.values())
-        message = f"it is {span(lowest)} on {_list(n for n, v in values.items() if v == lowest)}"
-        if self._mode is Mode.PREPARED and lowest < FOR_EVER_MS:
-            yield _must(
+        message = (
+            f"it is {format_duration(lowest)} on "
+            f"{_format_brokers(n for n, v in values.items() if v == lowest)}"
+        )
+        if self._mode is KafkaMode.PREPARED and lowest < NO_TIMEOUT_MS:
+            yield _must_change(
                 name,
                 f"{message}: a branch that waits longer for its decision is aborted by Kafka, even "
                 "if the decision is to commit",
-                f'{in_the_file(name, FOR_EVER_MS)}; or use mode="last_resource" or "outbox"',
+                f"{server_properties_hint(name, NO_TIMEOUT_MS)}; or use "
+                'mode="last_resource" or "outbox"',
             )
         elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
-            fix = in_the_file(name, STOCK_MAX_MS)
-            yield _must(name, f"{message}: too short for any transaction", fix)
+            fix = server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)
+            yield _must_change(name, f"{message}: too short for any transaction", fix)
         elif lowest < self._settings.timeout_max * 1000:
             longest = f"timeout_max ({self._settings.timeout_max:g} s)"
             yield Finding(
@@ -184,26 +196,26 @@ class Judge:
                 Level.NOTE,
                 f"{message}: Kafka aborts transactions that take longer, and {longest} "
                 "allows them to",
-                f"{in_the_file(name, STOCK_MAX_MS)}; or lower timeout_max",
+                f"{server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)}; or lower timeout_max",
             )
         else:
             yield Finding(name, Level.OK, message)
 
-    def _transaction_log(self) -> Iterator[Finding]:
+    def _check_transaction_log(self) -> Iterator[Finding]:
         """Check the replication of `__transaction_state`, which holds every prepared branch."""
-        topic = next((item for item in self._seen.topics if item.name == TRANSACTION_LOG), None)
+        topic = next((item for item in self._info.topics if item.name == TRANSACTION_LOG), None)
         if topic is not None and topic.settings is not None:
             replicas, in_sync = topic.replicas, int(topic.settings["min.insync.replicas"])
         else:
             names = "replication.factor", "min.isr"
             configured = [
-                self._seen.values(f"transaction.state.log.{item}").values() for item in names
+                self._info.values(f"transaction.state.log.{item}").values() for item in names
             ]
             if not all(configured):
                 return
             replicas, in_sync = (min(int(item) for item in values) for values in configured)
-        risk = _risk(replicas, in_sync)
-        message = f"{TRANSACTION_LOG} has {_copies(replicas, in_sync)}"
+        risk = _replication_risk(replicas, in_sync)
+        message = f"{TRANSACTION_LOG} has {_format_replication(replicas, in_sync)}"
         if not risk:
             yield Finding("transaction log", Level.OK, message)
             return
@@ -212,26 +224,27 @@ class Judge:
             "transaction.state.log.min.isr=2 in server.properties before the first transaction"
         )
         if topic is not None:
-            fix += f"; it is there already, so also: {self._mend_copies(topic.name, replicas)}"
+            fix += f"; it is there already, so also: {self._replication_fix(topic.name, replicas)}"
         yield Finding("transaction log", Level.NOTE, f"{message}: {risk}", fix)
 
-    def _replicas(self) -> Iterator[Finding]:
+    def _check_replication(self) -> Iterator[Finding]:
         by_replication: dict[tuple[int, int], list[str]] = {}
-        for topic in self._own_topics():
+        for topic in self._user_topics():
             if topic.settings is not None:
                 replication = topic.replicas, int(topic.settings["min.insync.replicas"])
                 by_replication.setdefault(replication, []).append(topic.name)
         weak = {
             replication: names
             for replication, names in by_replication.items()
-            if _risk(*replication)
+            if _replication_risk(*replication)
         }
         if not weak:
             if by_replication:
                 yield Finding("replicas", Level.OK, "every topic survives the loss of a broker")
             return
         messages = [
-            f"{names_of(names)} with {_copies(*replication)}: {_risk(*replication)}"
+            f"{format_names(names)} with {_format_replication(*replication)}: "
+            f"{_replication_risk(*replication)}"
             for replication, names in sorted(weak.items())
         ]
         replication, names = min(weak.items())
@@ -240,23 +253,25 @@ class Judge:
             Level.NOTE,
             "; ".join(messages),
             "for topics that transactions write to: "
-            f"{self._mend_copies(names[0], replication[0])}; "
+            f"{self._replication_fix(names[0], replication[0])}; "
             "for new topics default.replication.factor=3 and min.insync.replicas=2 in "
             "server.properties",
         )
 
-    def _mend_copies(self, topic: str, replicas: int) -> str:
-        in_sync = alter(self._location, topic, "min.insync.replicas", _IN_SYNC_WANTED)
-        if replicas >= _REPLICAS_WANTED:
+    def _replication_fix(self, topic: str, replicas: int) -> str:
+        in_sync = alter_topic_command(
+            self._servers, topic, "min.insync.replicas", _RECOMMENDED_MIN_ISR
+        )
+        if replicas >= _RECOMMENDED_REPLICAS:
             return in_sync
         return f"give it three replicas with kafka-reassign-partitions.sh, then {in_sync}"
 
-    def _elections(self) -> Iterator[Finding]:
+    def _check_unclean_elections(self) -> Iterator[Finding]:
         name = "unclean.leader.election.enable"
-        brokers = [number for number, v in self._seen.values(name).items() if v == "true"]
+        brokers = [number for number, v in self._info.values(name).items() if v == "true"]
         topics = [
             topic.name
-            for topic in self._seen.topics
+            for topic in self._info.topics
             if topic.settings is not None and topic.settings[name] == "true"
         ]
         risk = (
@@ -265,92 +280,96 @@ class Judge:
         )
         if brokers:
             fix = (
-                f"kafka-configs.sh --bootstrap-server {self._location} --alter --entity-type "
+                f"kafka-configs.sh --bootstrap-server {self._servers} --alter --entity-type "
                 f"brokers --entity-default --add-config {name}=false"
             )
-            yield _must(name, f"it is true on {_list(brokers)}: {risk}", fix)
+            yield _must_change(name, f"it is true on {_format_brokers(brokers)}: {risk}", fix)
         elif topics:
-            fix = alter(self._location, topics[0], name, "false")
-            yield _must(name, f"it is true for {names_of(topics)}: {risk}", fix)
-        elif self._seen.values(name):
+            fix = alter_topic_command(self._servers, topics[0], name, "false")
+            yield _must_change(name, f"it is true for {format_names(topics)}: {risk}", fix)
+        elif self._info.values(name):
             yield Finding(name, Level.OK, "it is false")
 
-    def _expiration(self) -> Iterator[Finding]:
+    def _check_id_expiration(self) -> Iterator[Finding]:
         name, settings = "transactional.id.expiration.ms", self._settings
-        values = [int(value) for value in self._seen.values(name).values()]
+        values = [int(value) for value in self._info.values(name).values()]
         if not values:
             return
-        message = f"Kafka keeps the outcome of a transaction for {span(min(values))}"
+        message = f"Kafka keeps the outcome of a transaction for {format_duration(min(values))}"
         required_ms = round(settings.absence_limit * 1000)
         if min(values) < settings.retention * 1000:
-            yield _must(
+            yield _must_change(
                 name,
                 f"{message}, shorter than the setting retention, "
-                f"{span(settings.retention * 1000)}: "
+                f"{format_duration(settings.retention * 1000)}: "
                 "later queries fail, and an operator must determine the outcome",
-                in_the_file(name, required_ms),
+                server_properties_hint(name, required_ms),
             )
         elif min(values) < required_ms:
             yield Finding(
                 name,
                 Level.NOTE,
-                f"{message}, shorter than absence_limit, {span(required_ms)}: after a "
+                f"{message}, shorter than absence_limit, {format_duration(required_ms)}: after a "
                 "longer outage an "
                 "operator may have to determine the outcome",
-                in_the_file(name, required_ms),
+                server_properties_hint(name, required_ms),
             )
         else:
             yield Finding(name, Level.OK, message)
 
-    def _offsets(self) -> Iterator[Finding]:
+    def _check_offset_retention(self) -> Iterator[Finding]:
         name = "offsets.retention.minutes"
-        values = [int(value) for value in self._seen.values(name).values()]
+        values = [int(value) for value in self._info.values(name).values()]
         if not values:
             return
         retention_ms, required_ms = min(values) * 60_000, round(self._settings.absence_limit * 1000)
-        message = f"Kafka keeps the offsets of an inactive consumer group for {span(retention_ms)}"
+        message = (
+            "Kafka keeps the offsets of an inactive consumer group for "
+            f"{format_duration(retention_ms)}"
+        )
         if retention_ms >= required_ms:
             yield Finding(name, Level.OK, message)
             return
         yield Finding(
             name,
             Level.NOTE,
-            f"{message}, shorter than absence_limit, {span(required_ms)}: a consumer that "
+            f"{message}, shorter than absence_limit, {format_duration(required_ms)}: a "
+            "consumer that "
             "is down for "
             "longer reprocesses or skips records",
-            in_the_file(name, -(-required_ms // 60_000)),
+            server_properties_hint(name, -(-required_ms // 60_000)),
         )
 
-    def _ids(self) -> Iterator[Finding]:
+    def _check_id_pooling(self) -> Iterator[Finding]:
         """Check that ids can be pooled. Otherwise each transaction costs broker memory."""
-        version = self._seen.transaction_version
+        version = self._info.transaction_version
         if version is None:
             return
         message = f"{TRANSACTION_VERSION} is {version}"
-        if version >= VERSION_NEEDED:
+        if version >= MIN_TRANSACTION_VERSION:
             yield Finding("transactional ids", Level.OK, f"{message}: they are reused")
             return
         expirations = [
-            int(value) for value in self._seen.values("transactional.id.expiration.ms").values()
+            int(value) for value in self._info.values("transactional.id.expiration.ms").values()
         ]
-        kept_ms = max(expirations, default=STOCK_EXPIRATION_MS)
-        gigabytes = 10 * kept_ms // 1000 * ID_BYTES / 1e9
+        kept_ms = max(expirations, default=DEFAULT_ID_EXPIRATION_MS)
+        gigabytes = 10 * kept_ms // 1000 * BYTES_PER_ID / 1e9
         yield Finding(
             "transactional ids",
             Level.NOTE,
             f"{message}: every transaction takes a new one, which the brokers keep in memory for "
-            f"{span(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
+            f"{format_duration(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
             "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
-            f"{self._location} upgrade --feature {TRANSACTION_VERSION}={VERSION_NEEDED}",
+            f"{self._servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
         )
 
-    def _retention(self) -> Iterator[Finding]:
+    def _check_retention(self) -> Iterator[Finding]:
         """Check retention, which deletes in-doubt records too, without failing their commit."""
         limit = round(self._settings.absence_limit * 1000)
         fix_prefix = "for topics that transactions write to: "
         deleting = [
             topic
-            for topic in self._own_topics()
+            for topic in self._user_topics()
             if topic.settings is not None and "delete" in topic.settings["cleanup.policy"]
         ]
         ages = {topic.name: int((topic.settings or {})["retention.ms"]) for topic in deleting}
@@ -359,14 +378,17 @@ class Judge:
         ]
         if short := {name: age for name, age in ages.items() if 0 <= age < limit}:
             names = sorted(short, key=lambda topic: short[topic])
-            message = ", ".join(f"{name} {span(short[name])}" for name in names[:NAMES_MAX])
+            message = ", ".join(
+                f"{name} {format_duration(short[name])}" for name in names[:MAX_NAMES]
+            )
             yield Finding(
                 "retention",
                 Level.NOTE,
-                f"retention.ms is shorter than absence_limit, {span(limit)}: {message}"
-                f"{more_than(names)}. Records of a branch that is in doubt for longer are deleted, "
+                f"retention.ms is shorter than absence_limit, {format_duration(limit)}: {message}"
+                f"{format_overflow(names)}. Records of a branch that is in doubt for "
+                "longer are deleted, "
                 "and its commit does not bring them back",
-                fix_prefix + alter(self._location, names[0], "retention.ms", limit),
+                fix_prefix + alter_topic_command(self._servers, names[0], "retention.ms", limit),
             )
         elif ages:
             message = "no topic deletes records before absence_limit is over"
@@ -375,14 +397,14 @@ class Judge:
             yield Finding(
                 "retention by size",
                 Level.NOTE,
-                f"retention.bytes of {names_of(sizes)} deletes records by size, however young, "
+                f"retention.bytes of {format_names(sizes)} deletes records by size, however young, "
                 "those of a branch in doubt too",
-                fix_prefix + alter(self._location, sizes[0], "retention.bytes", -1),
+                fix_prefix + alter_topic_command(self._servers, sizes[0], "retention.bytes", -1),
             )
 
-    def _transactions(self) -> Iterator[Finding]:
+    def _check_open_transactions(self) -> Iterator[Finding]:
         """Report the number and age of open transactions: ours, other logs' and foreign ones."""
-        transactions, limit = self._seen.transactions, self._settings.timeout_max
+        transactions, limit = self._info.transactions, self._settings.timeout_max
         if transactions is None:
             return
         ours = [
@@ -402,41 +424,43 @@ class Judge:
         ]
         other_logs_label = "of other decision logs" if self._log else "of decision logs"
         counts = {"ours": len(ours), other_logs_label: len(logs), "of others": len(others)}
-        message = f"{count(len(transactions), 'transaction')} open"
+        message = f"{pluralize(len(transactions), 'transaction')} open"
         if transactions:
             message += ": " + ", ".join(
                 f"{number} {owner}" for owner, number in counts.items() if number
             )
-            message += f"; the oldest for {_age(transactions)}"
+            message += f"; the oldest for {_format_oldest_age(transactions)}"
         yield Finding("open transactions", Level.OK, message)
-        if old := _older(ours, limit):
+        if old := _older_than(ours, limit):
             yield Finding(
                 "old transactions",
                 Level.NOTE,
                 f"{len(old)} of ours are open for longer than the longest deadline ({limit:g} s), "
-                f"the oldest for {_age(old)}: read_committed readers of their topics wait",
+                f"the oldest for {_format_oldest_age(old)}: read_committed readers of "
+                "their topics wait",
                 "run `syncpoint recover`, which says why if it cannot end them",
             )
-        if old := _older([*logs, *others], limit):
-            oldest = max(old, key=_seconds)
+        if old := _older_than([*logs, *others], limit):
+            oldest = max(old, key=_age_seconds)
             yield Finding(
                 "foreign transactions",
                 Level.NOTE,
                 f"{len(old)} that are not ours are open for longer than {limit:g} s, the oldest, "
-                f"{oldest.transactional_id!r}, for {_age(old)}: read_committed readers of their "
+                f"{oldest.transactional_id!r}, for {_format_oldest_age(old)}: "
+                "read_committed readers of their "
                 "topics wait",
                 "find the program that began them: only it knows whether to commit or to abort",
             )
 
-    def _own_topics(self) -> list[Topic]:
-        return [topic for topic in self._seen.topics if not topic.is_internal]
+    def _user_topics(self) -> list[TopicInfo]:
+        return [topic for topic in self._info.topics if not topic.is_internal]
 
 
-def _must(subject: str, message: str, fix: str) -> Finding:
+def _must_change(subject: str, message: str, fix: str) -> Finding:
     return Finding(subject, Level.MUST_CHANGE, message, fix)
 
 
-def _risk(replicas: int, in_sync: int) -> str:
+def _replication_risk(replicas: int, in_sync: int) -> str:
     """Describe the risk of these replication settings, or "" if one broker may fail safely."""
     if replicas == 1:
         return "the loss of one disk loses the prepared branches"
@@ -449,26 +473,28 @@ def _risk(replicas: int, in_sync: int) -> str:
     return ""
 
 
-def _copies(replicas: int, in_sync: int) -> str:
-    return f"{count(replicas, 'replica')}, {in_sync} in sync at least"
+def _format_replication(replicas: int, in_sync: int) -> str:
+    return f"{pluralize(replicas, 'replica')}, {in_sync} in sync at least"
 
 
-def _older(transactions: Iterable[OpenTransaction], limit: float) -> list[OpenTransaction]:
-    return [transaction for transaction in transactions if _seconds(transaction) > limit]
+def _older_than(
+    transactions: Iterable[OpenKafkaTransaction], limit: float
+) -> list[OpenKafkaTransaction]:
+    return [transaction for transaction in transactions if _age_seconds(transaction) > limit]
 
 
-def _seconds(transaction: OpenTransaction) -> float:
+def _age_seconds(transaction: OpenKafkaTransaction) -> float:
     return transaction.seconds or 0.0
 
 
-def _age(transactions: Sequence[OpenTransaction]) -> str:
-    return str(timedelta(seconds=round(max(map(_seconds, transactions)))))
+def _format_oldest_age(transactions: Sequence[OpenKafkaTransaction]) -> str:
+    return str(timedelta(seconds=round(max(map(_age_seconds, transactions)))))
 
 
-def _list(numbers: Iterable[int]) -> str:
+def _format_brokers(numbers: Iterable[int]) -> str:
     ordered = sorted(numbers)
     return f"broker{'' if len(ordered) == 1 else 's'} {', '.join(map(str, ordered))}"
 
 
-def _brokers(numbers: Sequence[int]) -> str:
-    return f"{_list(numbers)} {'is' if len(numbers) == 1 else 'are'}"
+def _format_brokers_with_verb(numbers: Sequence[int]) -> str:
+    return f"{_format_brokers(numbers)} {'is' if len(numbers) == 1 else 'are'}"

@@ -19,56 +19,58 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.kafka import messages
 from syncpoint.participants.kafka.cluster import TopicPartition
 from syncpoint.participants.kafka.location import Address
-from syncpoint.participants.kafka.messages import Request
-from syncpoint.participants.kafka.operating.words import NAMES_MAX, count
+from syncpoint.participants.kafka.messages import KafkaRequest
+from syncpoint.participants.kafka.operating.words import MAX_NAMES, pluralize
 
-Ask = Callable[[Address, Request], Coroutine[Any, Any, Any]]
+SendRequest = Callable[[Address, KafkaRequest], Coroutine[Any, Any, Any]]
 
-_OVER = ("Empty", "CompleteCommit", "CompleteAbort")
+_FINISHED_STATES = ("Empty", "CompleteCommit", "CompleteAbort")
 
 
-class LostMarker(msgspec.Struct, frozen=True):
+class HangingTransaction(msgspec.Struct, frozen=True):
     """A finished transaction that still blocks a partition's consumers at `start_offset`."""
 
     topic: str
     partition: int
-    begins: int
+    start_offset: int
     transactional_id: str
     state: str
 
 
-async def lost_markers(
-    send: Ask, leaders: Mapping[TopicPartition, Address], brokers: Collection[Address]
-) -> list[LostMarker]:
+async def find_hanging_transactions(
+    send: SendRequest, leaders: Mapping[TopicPartition, Address], brokers: Collection[Address]
+) -> list[HangingTransaction]:
     """Find the hanging transactions in these partitions, skipping unauthorized ones.
 
     Markers are written before a transaction is reported complete. One that is open in a partition
     both before and after that report has therefore lost its marker.
     """
-    before = await _open(send, await _waited_for(send, leaders))
-    finished = await _ended(send, brokers, {producer for _, producer in before})
+    before = await _open_transactions(send, await _blocked_partitions(send, leaders))
+    finished = await _finished_producers(send, brokers, {producer for _, producer in before})
     suspects = {topic_partition for topic_partition, producer in before if producer in finished}
-    after = await _open(
+    after = await _open_transactions(
         send, {topic_partition: leaders[topic_partition] for topic_partition in suspects}
     )
     return [
-        LostMarker(*topic_partition, start_offset, *finished[producer])
+        HangingTransaction(*topic_partition, start_offset, *finished[producer])
         for (topic_partition, producer), start_offset in sorted(before.items())
         if producer in finished and after.get((topic_partition, producer)) == start_offset
     ]
 
 
-def lost_findings(hanging: Sequence[LostMarker], servers: str) -> Iterator[Finding]:
+def hanging_findings(hanging: Sequence[HangingTransaction], servers: str) -> Iterator[Finding]:
     """Yield a finding, with the fix, if there are hanging transactions."""
     if not hanging:
         return
     descriptions = [
-        f"{transaction.topic} {transaction.partition} at offset {transaction.begins} "
+        f"{transaction.topic} {transaction.partition} at offset {transaction.start_offset} "
         f"({transaction.transactional_id}, "
         f"{transaction.state})"
-        for transaction in hanging[:NAMES_MAX]
+        for transaction in hanging[:MAX_NAMES]
     ]
-    more = f" and {count(len(hanging) - NAMES_MAX, 'other')}" if len(hanging) > NAMES_MAX else ""
+    more = (
+        f" and {pluralize(len(hanging) - MAX_NAMES, 'other')}" if len(hanging) > MAX_NAMES else ""
+    )
     first = hanging[0]
     yield Finding(
         "lost markers",
@@ -76,18 +78,19 @@ def lost_findings(hanging: Sequence[LostMarker], servers: str) -> Iterator[Findi
         "read_committed readers are blocked indefinitely by hanging transactions, since Kafka "
         f"has lost their markers (KAFKA-20734): {', '.join(descriptions)}{more}",
         f"kafka-transactions.sh --bootstrap-server {servers} abort --topic {first.topic} "
-        f"--partition {first.partition} --start-offset {first.begins}; this unblocks the readers, "
+        f"--partition {first.partition} --start-offset {first.start_offset}; this unblocks "
+        "the readers, "
         "and they never get its records in that partition: if it is CompleteCommit, read them "
         "with read_uncommitted first, and send them again",
     )
 
 
-async def _waited_for(
-    send: Ask, leaders: Mapping[TopicPartition, Address]
+async def _blocked_partitions(
+    send: SendRequest, leaders: Mapping[TopicPartition, Address]
 ) -> dict[TopicPartition, Address]:
     """Return the partitions whose last stable offset is below the high watermark."""
     blocked: dict[TopicPartition, Address] = {}
-    for leader, topics in _by_leader(leaders).items():
+    for leader, topics in _group_by_leader(leaders).items():
         ends = []
         for committed in (True, False):
             request = messages.list_offsets(topics, messages.LATEST, committed=committed)
@@ -109,13 +112,13 @@ async def _waited_for(
     return blocked
 
 
-async def _open(
-    send: Ask, leaders: Mapping[TopicPartition, Address]
+async def _open_transactions(
+    send: SendRequest, leaders: Mapping[TopicPartition, Address]
 ) -> dict[tuple[TopicPartition, int], int]:
     """Return the start offset of each open transaction, by partition and producer id."""
     pending = [
         send(leader, messages.describe_producers(topics))
-        for leader, topics in _by_leader(leaders).items()
+        for leader, topics in _group_by_leader(leaders).items()
     ]
     return {
         (TopicPartition(topic, number), producer): start_offset
@@ -127,13 +130,13 @@ async def _open(
     }
 
 
-async def _ended(
-    send: Ask, brokers: Collection[Address], producers: Collection[int]
+async def _finished_producers(
+    send: SendRequest, brokers: Collection[Address], producers: Collection[int]
 ) -> dict[int, tuple[str, str]]:
     """Return the transactional id and state of each producer that has no open transaction."""
     if not producers:
         return {}
-    request = messages.list_transactions(_OVER, producers)
+    request = messages.list_transactions(_FINISHED_STATES, producers)
     responses = await asyncio.gather(*(send(address, request) for address in brokers))
     return {
         producer: (name, state)
@@ -142,7 +145,7 @@ async def _ended(
     }
 
 
-def _by_leader(
+def _group_by_leader(
     leaders: Mapping[TopicPartition, Address],
 ) -> dict[Address, dict[str, list[int]]]:
     grouped: dict[Address, dict[str, list[int]]] = {}

@@ -5,23 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from syncpoint.participants.kafka import guide
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.messages import KafkaRequest
 
 TOPIC, BROKER = 2, 4
 """Resource types of DescribeConfigs."""
 
 
-def describe_settings(resource_type: int, names: Iterable[str], settings: Sequence[str]) -> Request:
+def describe_configs(
+    resource_type: int, names: Iterable[str], settings: Sequence[str]
+) -> KafkaRequest:
     """Build DescribeConfigs. Send it to any broker for a `TOPIC`, or to the `BROKER` itself."""
     resources = [(resource_type, name, list(settings)) for name in names]
-    return Request("DescribeConfigs", guide.DESCRIBE_CONFIGS, resources, False, False)
+    return KafkaRequest("DescribeConfigs", guide.DESCRIBE_CONFIGS, resources, False, False)
 
 
-def every_topic() -> Request:
+def all_topics_metadata() -> KafkaRequest:
     """Build Metadata for the live brokers and all topics that the principal may describe."""
-    return Request("Metadata", guide.METADATA, None, False)
+    return KafkaRequest("Metadata", guide.METADATA, None, False)
 
 
-def list_groups() -> Request:
+def list_groups() -> KafkaRequest:
     """Build ListGroups for one broker, which omits groups the principal may not describe."""
-    return Request("ListGroups", guide.LIST_GROUPS)
+    return KafkaRequest("ListGroups", guide.LIST_GROUPS)

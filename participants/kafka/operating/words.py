@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from syncpoint.participants.kafka.timeouts import FOR_EVER_MS
+from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
 
-NAMES_MAX = 5
+MAX_NAMES = 5
 
 
-def alter(servers: str, topic: str, setting: str, value: object) -> str:
+def alter_topic_command(servers: str, topic: str, setting: str, value: object) -> str:
     """Return the command that changes a topic setting."""
     return (
         f"kafka-configs.sh --bootstrap-server {servers} --alter --entity-type topics "
@@ -17,7 +17,7 @@ def alter(servers: str, topic: str, setting: str, value: object) -> str:
     )
 
 
-def in_the_file(name: str, value: object) -> str:
+def server_properties_hint(name: str, value: object) -> str:
     """Return the instructions for a setting that can only be changed in `server.properties`."""
     return (
         f"{name}={value} in server.properties of every broker, then restart them one after the "
@@ -25,9 +25,9 @@ def in_the_file(name: str, value: object) -> str:
     )
 
 
-def span(milliseconds: float) -> str:
+def format_duration(milliseconds: float) -> str:
     """Format a duration, followed by its exact value in milliseconds."""
-    if milliseconds < 0 or milliseconds == FOR_EVER_MS:
+    if milliseconds < 0 or milliseconds == NO_TIMEOUT_MS:
         return f"unlimited ({milliseconds:.0f} ms)"
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if milliseconds >= 2 * length:
@@ -35,13 +35,13 @@ def span(milliseconds: float) -> str:
     return f"{milliseconds:.0f} ms"
 
 
-def count(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-def names_of(names: Sequence[str]) -> str:
-    return ", ".join(names[:NAMES_MAX]) + more_than(names)
+def format_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMES]) + format_overflow(names)
 
 
-def more_than(names: Sequence[str]) -> str:
-    return f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+def format_overflow(names: Sequence[str]) -> str:
+    return f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""

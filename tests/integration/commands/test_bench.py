@@ -21,10 +21,19 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands.bench import cases, run
-from syncpoint.coordinator.commands.bench.handwritten import BestEffort, OneDatabase, TwoPhase
-from syncpoint.coordinator.commands.bench.one_process import Order, measure_apart
-from syncpoint.coordinator.commands.bench.syncpoint import Syncpoint
-from syncpoint.coordinator.commands.bench.workload import MOVE, Case, Databases, measure
+from syncpoint.coordinator.commands.bench.handwritten import (
+    BestEffortBaseline,
+    SingleDatabaseBaseline,
+    TwoPhaseBaseline,
+)
+from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest, measure_in_child
+from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
+from syncpoint.coordinator.commands.bench.workload import (
+    UPDATE_BALANCE,
+    BenchCase,
+    BenchDatabases,
+    measure,
+)
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.maven import narayana_made
@@ -35,9 +44,9 @@ SECONDS = 0.05
 
 
 @pytest.fixture(scope="module")
-def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> Databases:
+def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchDatabases:
     servers = [server.start() for server in postgres_servers]
-    return Databases(
+    return BenchDatabases(
         tuple(server.create_database("bench") for server in servers),
         tuple(server.process_id or 0 for server in servers),
     )
@@ -48,9 +57,9 @@ def bench(*arguments: str) -> int:
 
 
 @pytest.fixture
-def on_servers_of_tests(databases: Databases, monkeypatch: pytest.MonkeyPatch) -> None:
+def on_servers_of_tests(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers that run already, to save the seconds that it takes to start some."""
-    monkeypatch.setattr(run, "_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
 
 
 def test_json_has_an_object_a_line_for_every_case_of_every_part(
@@ -180,7 +189,7 @@ def test_a_wrong_option_is_one_line_and_starts_nothing(
     assert said in errors
 
 
-class Interrupting(OneDatabase):
+class Interrupting(SingleDatabaseBaseline):
     """The person presses Ctrl-C in the third transfer of the second measurement."""
 
     def __init__(self, opened: Callable[[], int]) -> None:
@@ -208,15 +217,15 @@ def heeds_ctrl_c() -> Iterator[None]:
 
 @pytest.mark.usefixtures("heeds_ctrl_c")
 def test_ctrl_c_tells_what_was_measured_until_then(
-    databases: Databases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stopped: list[str] = []
 
-    def servers(stack: ExitStack, clients: int) -> Databases:
+    def servers(stack: ExitStack, clients: int) -> BenchDatabases:
         stack.callback(stopped.append, "the servers")
         return databases
 
-    monkeypatch.setattr(run, "_databases", servers)
+    monkeypatch.setattr(run, "_start_databases", servers)
     opened = itertools.count(1).__next__
     monkeypatch.setitem(cases.CASES, "one-database", lambda: Interrupting(opened))
     only = ("--only", "one-database,best-effort", "--clients", "2", "--rounds", "3")
@@ -234,7 +243,7 @@ def test_ctrl_c_tells_what_was_measured_until_then(
 # Nothing is believed when money was lost.
 
 
-class Planted(Case):
+class Planted(BenchCase):
     """A case that is wrong in its second transfer, or never."""
 
     def __init__(self, wrong: str) -> None:
@@ -257,10 +266,10 @@ class Planted(Case):
         amounts = {"does nothing": (0, 0), "wins": (-1, 2), "moves back": (1, -1)}
         first, second = amounts.get(wrong or "", (-1, 1))
         with psycopg.connect(self._urls[0], autocommit=True) as connection:
-            connection.execute(MOVE, (first, source))
+            connection.execute(UPDATE_BALANCE, (first, source))
         with psycopg.connect(self._urls[1], autocommit=True) as connection:
             connection.execute("BEGIN")
-            connection.execute(MOVE, (second, target))
+            connection.execute(UPDATE_BALANCE, (second, target))
             connection.execute({"loses": "ROLLBACK"}.get(wrong or "", "COMMIT"))
             if wrong == "in doubt":
                 connection.execute("BEGIN")
@@ -271,7 +280,7 @@ class Planted(Case):
 @pytest.mark.parametrize(
     "wrong", ["loses", "wins", "does nothing", "moves back", "in doubt", "raises"]
 )
-def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: Databases) -> None:
+def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabases) -> None:
     said = "the cable was pulled" if wrong == "raises" else "the numbers mean nothing"
     try:
         with pytest.raises(TransactionError, match=said):
@@ -284,10 +293,17 @@ def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: Databases) ->
 
 @pytest.mark.parametrize(
     "case",
-    [Planted(""), TwoPhase(None), TwoPhase(2), BestEffort(2), OneDatabase(2), Syncpoint(2)],
+    [
+        Planted(""),
+        TwoPhaseBaseline(None),
+        TwoPhaseBaseline(2),
+        BestEffortBaseline(2),
+        SingleDatabaseBaseline(2),
+        SyncpointCase(2),
+    ],
     ids=lambda case: type(case).__name__,
 )
-def test_a_case_that_is_right_is_believed(case: Case, databases: Databases) -> None:
+def test_a_case_that_is_right_is_believed(case: BenchCase, databases: BenchDatabases) -> None:
     found = measure(case, databases, 4, SECONDS)
     assert found.per_second > 0
     assert found.servers_cpu_ms is None or found.servers_cpu_ms > 0
@@ -304,8 +320,10 @@ def test_several_coordinators_are_measured_on_one_log(
         assert row["baseline"] == "processes-1-file" and row["per_second"] > 0
 
 
-def test_a_process_of_its_own_that_fails_is_told_in_one_line(databases: Databases) -> None:
-    order = Order(databases, clients=1, seconds=SECONDS, log="sqlite:////nowhere/log.db")
+def test_a_process_of_its_own_that_fails_is_told_in_one_line(databases: BenchDatabases) -> None:
+    order = MeasurementRequest(
+        databases, clients=1, seconds=SECONDS, log="sqlite:////nowhere/log.db"
+    )
     with pytest.raises(TransactionError, match="there is no directory /nowhere") as caught:
-        measure_apart(order)
+        measure_in_child(order)
     assert "\n" not in str(caught.value)

@@ -12,11 +12,17 @@ import pytest
 from uuid_utils import uuid7
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.commands.bench.counting import LogUse, LogWatch
-from syncpoint.coordinator.commands.bench.old_log import CHUNKS, fill
-from syncpoint.coordinator.commands.bench.records import Commits
+from syncpoint.coordinator.commands.bench.counting import LogUsage, LogUsageCounter
+from syncpoint.coordinator.commands.bench.old_log import CHUNKS, prefill_log
+from syncpoint.coordinator.commands.bench.records import CommitFactory
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import PAGE, Attempt, Mark, Proposal, every_record
+from syncpoint.coordinator.log.base import (
+    PAGE_SIZE,
+    CompletionMark,
+    KeyAttempt,
+    Proposal,
+    scan_all_records,
+)
 from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Claim, MemberId, TransactionId, id_floor, id_time_ms
@@ -57,16 +63,16 @@ def drawn() -> TransactionId:
 
 async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: None) -> None:
     log = SQLiteLog(tmp_path / "log.db")
-    commits = Commits((await log.open()).id)
-    watch = LogWatch(log)
-    before, synced = watch.use(), CountingFile.synced
+    commits = CommitFactory((await log.open()).id)
+    watch = LogUsageCounter(log)
+    before, synced = watch.usage(), CountingFile.synced
     page = bytes(150_000)
     for number in range(1, 61):
         # Large, so that the write-ahead log begins anew some times; and many share a write.
         ids = [drawn() for _ in range(1 + number % 8)]
-        proposals = [Proposal(each, commits.of(each), attachment=page) for each in ids]
+        proposals = [Proposal(each, commits.create_decision(each), attachment=page) for each in ids]
         await asyncio.gather(*(log.propose(proposal) for proposal in proposals))
-    used, synced = watch.use().since(before), CountingFile.synced - synced
+    used, synced = watch.usage().since(before), CountingFile.synced - synced
     await log.close()
     assert used.checkpoints >= 6, "not enough was written for this test to show anything"
     assert used.decisions > 2 * used.writes
@@ -75,48 +81,48 @@ async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: N
 
 async def test_lazy_writes_are_counted_apart_and_others_are_not(tmp_path: Path) -> None:
     log = SQLiteLog(tmp_path / "log.db")
-    commits = Commits((await log.open()).id)
-    await log.propose(Proposal(first := drawn(), commits.of(first)))
-    watch = LogWatch(log)
-    before = watch.use()
+    commits = CommitFactory((await log.open()).id)
+    await log.propose(Proposal(first := drawn(), commits.create_decision(first)))
+    watch = LogUsageCounter(log)
+    before = watch.usage()
     for _ in range(3):
         transaction = drawn()
-        decision = commits.of(transaction)
+        decision = commits.create_decision(transaction)
         await log.propose(Proposal(transaction, decision))
-        await log.finish([Mark(transaction, branch.id) for branch in decision.branches])
-    honest = watch.use().since(before)
-    assert honest == LogUse(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
+        await log.finish([CompletionMark(transaction, branch.id) for branch in decision.branches])
+    honest = watch.usage().since(before)
+    assert honest == LogUsage(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
     assert (honest.decision_writes, honest.fsyncs) == (3, 6)
     # A second write that the transaction waits for: it cannot pass for a lazy one.
-    attempt = Attempt(drawn(), 1000, MemberId("a" * 16))
+    attempt = KeyAttempt(drawn(), 1000, MemberId("a" * 16))
     await log.name_attempt(Claim("key", "order"), attempt, None)
-    assert watch.use().since(before).decision_writes == 4
+    assert watch.usage().since(before).decision_writes == 4
     await log.close()
 
 
 async def test_housekeeping_metadata_is_not_a_decision_write(tmp_path: Path) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     await log.open()
-    watch = LogWatch(log)
-    before = watch.use()
+    watch = LogUsageCounter(log)
+    before = watch.usage()
     await log.remember("accounts", "history")
     await log.exchange(timeline_key("accounts"), "1", None)
-    assert watch.use().since(before).decision_writes == 0
+    assert watch.usage().since(before).decision_writes == 0
     await log.exchange("events/0", "branch", None)
-    assert watch.use().since(before).decision_writes == 1
+    assert watch.usage().since(before).decision_writes == 1
     await log.close()
 
 
 def test_shared_writes_count_once() -> None:
-    crowded = LogUse(decisions=640, writes=20, lazy_calls=1, lazy_ended=1, checkpoints=1)
+    crowded = LogUsage(decisions=640, writes=20, lazy_calls=1, lazy_ended=1, checkpoints=1)
     assert crowded.decision_writes == 20
     assert crowded.fsyncs == 23
 
 
 def test_a_lazy_write_across_the_beginning_or_the_end_is_not_taken_for_another() -> None:
     # One was under way at the beginning and one at the end; both wrote in between.
-    begin = LogUse(decisions=10, writes=12, lazy_calls=3, lazy_ended=2, checkpoints=0)
-    end = LogUse(decisions=20, writes=24, lazy_calls=4, lazy_ended=3, checkpoints=0)
+    begin = LogUsage(decisions=10, writes=12, lazy_calls=3, lazy_ended=2, checkpoints=0)
+    end = LogUsage(decisions=20, writes=24, lazy_calls=4, lazy_ended=3, checkpoints=0)
     assert end.since(begin).decision_writes == 10
 
 
@@ -130,12 +136,12 @@ def rows(path: Path) -> list[tuple[object, ...]]:
 
 async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: Path) -> None:
     made, real = tmp_path / "made.db", tmp_path / "real.db"
-    assert list(await asyncio.to_thread(lambda: list(fill(made, 50))))[-1] == 50
+    assert list(await asyncio.to_thread(lambda: list(prefill_log(made, 50))))[-1] == 50
     before = rows(made)
     log = SQLiteLog(made)
     identity = await log.open()
-    records = [each async for each in every_record(log, unfinished_only=False)]
-    unfinished = [each async for each in every_record(log)]
+    records = [each async for each in scan_all_records(log, unfinished_only=False)]
+    unfinished = [each async for each in scan_all_records(log)]
     await log.close()
     assert len(records) == 50 and unfinished == []
     ages = [identity.created_ms - id_time_ms(each.transaction) for each in records]
@@ -149,7 +155,9 @@ async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: P
     await log.open()
     for record in records:
         await log.propose(Proposal(record.transaction, record.decision))
-        marks = [Mark(record.transaction, branch.id) for branch in record.decision.branches]
+        marks = [
+            CompletionMark(record.transaction, branch.id) for branch in record.decision.branches
+        ]
         await log.finish(marks)
     await log.close()
     assert rows(real) == before
@@ -164,17 +172,18 @@ def _take_place_of(path: Path, log: str, created_ms: int) -> None:
     connection.close()
 
 
-@pytest.mark.parametrize(("retention", "forgotten"), [(900.0, PAGE + CHUNKS), (86_400.0, 0)])
+@pytest.mark.parametrize(("retention", "forgotten"), [(900.0, PAGE_SIZE + CHUNKS), (86_400.0, 0)])
 async def test_the_sweep_forgets_of_an_old_log_what_is_older_than_the_retention(
     retention: float, forgotten: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "log.db"
-    count = PAGE + CHUNKS
-    await asyncio.to_thread(lambda: list(fill(path, count)))
+    count = PAGE_SIZE + CHUNKS
+    await asyncio.to_thread(lambda: list(prefill_log(path, count)))
     settings = Settings(retention=retention)
     coordinator = Coordinator(f"sqlite:///{path}", cluster="old", settings=settings)
     await coordinator.open(sweep=False)
-    coordinator.engine().draw()  # as the first transaction does: the horizon stays below the newest
+    # as the first transaction does: the horizon stays below the newest
+    coordinator.engine().generate_id()
     await coordinator.recover()
     await coordinator.close()
     assert len(rows(path)) == count - forgotten

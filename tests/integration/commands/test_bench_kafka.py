@@ -16,10 +16,14 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands.bench import kafka_cases, run, topic_check
-from syncpoint.coordinator.commands.bench.kafka_cases import KAFKA_CASES, OneAfterTheOther, Topic
-from syncpoint.coordinator.commands.bench.kafka_part import KafkaPart
+from syncpoint.coordinator.commands.bench.kafka_cases import (
+    KAFKA_CASES,
+    BenchTopic,
+    DualWriteBaseline,
+)
+from syncpoint.coordinator.commands.bench.kafka_part import KafkaBenchmark
 from syncpoint.coordinator.commands.bench.topic_check import check_records
-from syncpoint.coordinator.commands.bench.workload import Databases
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -28,9 +32,9 @@ SECONDS = 0.05
 
 
 @pytest.fixture(scope="module")
-def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> Databases:
+def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchDatabases:
     servers = [server.start() for server in postgres_servers]
-    return Databases(
+    return BenchDatabases(
         tuple(server.create_database("bench_kafka") for server in servers),
         tuple(server.process_id or 0 for server in servers),
     )
@@ -38,11 +42,11 @@ def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> Databa
 
 @pytest.fixture
 def on_servers_of_tests(
-    databases: Databases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
+    databases: BenchDatabases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Servers that run already, to save the seconds that it takes to start some."""
-    monkeypatch.setattr(run, "_databases", lambda stack, clients: databases)
-    monkeypatch.setattr(run, "_brokers", lambda stack, is_alone: broker)
+    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(run, "_prepare_brokers", lambda stack, is_alone: broker)
 
 
 def bench(*arguments: str) -> int:
@@ -89,10 +93,10 @@ def without_java(brokers: Brokers) -> Brokers:
 
 
 def test_without_java_the_rest_is_measured(
-    databases: Databases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Brokers, "start", without_java)
-    monkeypatch.setattr(run, "_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
     assert bench("--only", "log,kafka", "--json") == 0
     output, errors = capsys.readouterr()
     assert errors == ("syncpoint: Kafka is not measured: there is no Java here. Fix: install one\n")
@@ -109,10 +113,10 @@ def test_a_broker_does_not_run_while_others_are_measured(
     for verb in ("start", "stop", "close"):
         monkeypatch.setattr(Brokers, verb, lambda self, verb=verb: done.append(verb))
     with ExitStack() as stack:
-        brokers = run._brokers(stack, is_alone=False)
+        brokers = run._prepare_brokers(stack, is_only_part=False)
         assert brokers is not None and done == ["start", "stop"]
-        part = KafkaPart(Databases(()), brokers, [1], 1, SECONDS, ["kafka"])
-        next(part.steps()).do()
+        part = KafkaBenchmark(BenchDatabases(()), brokers, [1], 1, SECONDS, ["kafka"])
+        next(part.steps()).run()
         assert done == ["start", "stop", "start"]
     assert done[-1] == "close"
 
@@ -135,7 +139,7 @@ def test_a_case_that_is_wrong_is_found(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    class Wrong(OneAfterTheOther):
+    class Wrong(DualWriteBaseline):
         """Loses the record of the second transfer, or sends that of the first once more."""
 
         def _next_value(self) -> bytes:
@@ -149,7 +153,7 @@ def test_a_case_that_is_wrong_is_found(
     assert "1 transfers have none: the numbers mean nothing" in capsys.readouterr().err
 
 
-async def _leave_open(topic: Topic) -> Any:
+async def _leave_open(topic: BenchTopic) -> Any:
     producer = AIOKafkaProducer(bootstrap_servers=topic.servers, transactional_id="left-open")
     await producer.start()
     await producer.begin_transaction()
@@ -160,8 +164,8 @@ async def _leave_open(topic: Topic) -> Any:
 def test_a_transaction_that_stays_open_is_found(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic_check, "READING_SECONDS_MAX", 1.5)
-    place = Topic(broker.bootstrap_servers, topic)
+    monkeypatch.setattr(topic_check, "READ_TIMEOUT", 1.5)
+    place = BenchTopic(broker.bootstrap_servers, topic)
     with asyncio.Runner() as runner:
         producer = runner.run(_leave_open(place))
         with pytest.raises(TransactionError, match="waits behind a transaction"):
@@ -179,7 +183,7 @@ def test_an_outbox_that_nobody_empties_is_found(
         async def once(self) -> int:
             return 0
 
-    monkeypatch.setattr(kafka_cases, "PUBLISHED_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(kafka_cases, "PUBLISH_TIMEOUT", 0.2)
     monkeypatch.setattr(kafka_cases, "Relay", Idle)
     assert bench("--only", "kafka-outbox", "--clients", "1") != 0
     assert "the relay has published 0 of" in capsys.readouterr().err

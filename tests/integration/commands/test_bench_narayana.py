@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands.bench import narayana, run
-from syncpoint.coordinator.commands.bench.workload import Databases, clean
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, reset_databases
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.maven import narayana_made
 
@@ -20,18 +20,18 @@ __all__ = ["narayana_made"]
 @pytest.fixture
 def databases(
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer], monkeypatch: pytest.MonkeyPatch
-) -> Databases:
+) -> BenchDatabases:
     """On servers that run already; the first name is one that a URL has to quote."""
     names = ("bench & narayana?", "bench_narayana")
     servers = [server.start() for server in postgres_servers]
     for server, name in zip(servers, names, strict=True):
         with psycopg.connect(server.url(), autocommit=True) as connection:
             connection.execute(f'DROP DATABASE IF EXISTS "{name}"'.encode())
-    found = Databases(
+    found = BenchDatabases(
         tuple(server.create_database(name) for server, name in zip(servers, names, strict=True)),
         tuple(server.process_id or 0 for server in servers),
     )
-    monkeypatch.setattr(run, "_databases", lambda stack, clients: found)
+    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: found)
     return found
 
 
@@ -50,17 +50,17 @@ def bench(*arguments: str) -> int:
 def test_nothing_is_believed_when_money_is_lost_or_a_client_failed(
     statement: str,
     said: str,
-    databases: Databases,
+    databases: BenchDatabases,
     narayana_made: None,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    def clean_badly(databases: Databases) -> None:
-        clean(databases)
+    def clean_badly(databases: BenchDatabases) -> None:
+        reset_databases(databases)
         with psycopg.connect(databases.urls[1], autocommit=True) as connection:
             connection.execute(statement.encode())
 
-    monkeypatch.setattr(narayana, "clean", clean_badly)
+    monkeypatch.setattr(narayana, "reset_databases", clean_badly)
     assert bench("--clients", "2", "--only", "narayana") == 1
     output, errors = capsys.readouterr()
     assert "narayana" not in output and said in errors
@@ -85,7 +85,7 @@ def test_nothing_is_believed_when_money_is_lost_or_a_client_failed(
 def test_without_java_or_maven_the_rest_is_measured(
     mvn: str | None,
     said: str,
-    databases: Databases,
+    databases: BenchDatabases,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -12,23 +12,23 @@ from syncpoint.coordinator.commands.bench import bars, growth
 from syncpoint.coordinator.commands.bench.cases import (
     CASES,
     UNBOUNDED,
-    baselines,
-    cases_for,
-    kafka_cases_for,
+    baseline_candidates,
     parse_only,
+    select_kafka_cases,
+    select_transfer_cases,
 )
 from syncpoint.coordinator.commands.bench.kafka_cases import KAFKA_CASES
-from syncpoint.coordinator.commands.bench.one_process import Order
+from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest
 from syncpoint.coordinator.commands.bench.results import (
-    Result,
-    best,
-    ratio,
-    ratio_of_p50,
+    BenchResult,
+    find_fastest,
+    p50_ratio,
     summarise,
+    throughput_ratio,
 )
 from syncpoint.coordinator.commands.bench.tables import print_results
-from syncpoint.coordinator.commands.bench.transfers import Transfers
-from syncpoint.coordinator.commands.bench.workload import Databases, Measurement
+from syncpoint.coordinator.commands.bench.transfers import TransferBenchmark
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement
 
 
 def rounds(*rates: float, p50_ms: float = 1.0) -> list[Measurement]:
@@ -43,10 +43,10 @@ def test_a_result_is_the_median_and_its_spread() -> None:
 
 def test_a_ratio_is_taken_within_each_round() -> None:
     # The machine was twice as fast in the second round, for both.
-    assert ratio(rounds(90, 180, 110), rounds(100, 200, 100)) == 0.9
-    assert ratio_of_p50(rounds(1, p50_ms=3), rounds(1, p50_ms=2)) == 1.5
-    assert ratio(rounds(90, 180), rounds(100)) == 0.9
-    assert ratio([], rounds(100)) is None
+    assert throughput_ratio(rounds(90, 180, 110), rounds(100, 200, 100)) == 0.9
+    assert p50_ratio(rounds(1, p50_ms=3), rounds(1, p50_ms=2)) == 1.5
+    assert throughput_ratio(rounds(90, 180), rounds(100)) == 0.9
+    assert throughput_ratio([], rounds(100)) is None
 
 
 @pytest.mark.parametrize(
@@ -60,33 +60,40 @@ def test_a_ratio_is_taken_within_each_round() -> None:
 )
 def test_the_baseline_is_the_best_of_the_bounded_loops(clients: int, names: list[str]) -> None:
     # With 32 clients a bound of 32 bounds nothing: it is the unbounded loop.
-    assert list(baselines(clients)) == names
+    assert list(baseline_candidates(clients)) == names
     measured = {name: rounds(place) for place, name in enumerate(CASES, 1)}
-    assert best(names, measured) == max(names, key=list(CASES).index)
-    assert best(names, {}) is None
+    assert find_fastest(names, measured) == max(names, key=list(CASES).index)
+    assert find_fastest(names, {}) is None
 
 
 def test_a_bound_that_bounds_nothing_is_left_out() -> None:
     everything = parse_only(None)
     plain = ["best-effort", "one-database", "narayana"]
-    assert cases_for(8, everything) == [UNBOUNDED, "logged-by-hand", "syncpoint-sqlite", *plain]
-    assert cases_for(64, everything) == [*CASES, "narayana"]
-    assert cases_for(1, ["by-hand-16", "one-database"]) == [UNBOUNDED, "one-database"]
-    assert cases_for(32, ["by-hand-16", "by-hand-32"]) == [UNBOUNDED, "by-hand-16"]
-    assert cases_for(8, ["syncpoint-sqlite-8", "log"]) == []
+    assert select_transfer_cases(8, everything) == [
+        UNBOUNDED,
+        "logged-by-hand",
+        "syncpoint-sqlite",
+        *plain,
+    ]
+    assert select_transfer_cases(64, everything) == [*CASES, "narayana"]
+    assert select_transfer_cases(1, ["by-hand-16", "one-database"]) == [UNBOUNDED, "one-database"]
+    assert select_transfer_cases(32, ["by-hand-16", "by-hand-32"]) == [UNBOUNDED, "by-hand-16"]
+    assert select_transfer_cases(8, ["syncpoint-sqlite-8", "log"]) == []
 
 
 def test_kafka_runs_with_few_clients_only() -> None:
     everything = parse_only(None)
-    assert kafka_cases_for(32, everything) == kafka_cases_for(1, ["kafka"]) == list(KAFKA_CASES)
-    assert kafka_cases_for(33, everything) == kafka_cases_for(1, ["transfers", "log"]) == []
-    assert kafka_cases_for(1, ["kafka-outbox", "by-hand-8"]) == ["kafka-outbox"]
-    assert cases_for(64, ["kafka", "kafka-outbox"]) == []
+    assert (
+        select_kafka_cases(32, everything) == select_kafka_cases(1, ["kafka"]) == list(KAFKA_CASES)
+    )
+    assert select_kafka_cases(33, everything) == select_kafka_cases(1, ["transfers", "log"]) == []
+    assert select_kafka_cases(1, ["kafka-outbox", "by-hand-8"]) == ["kafka-outbox"]
+    assert select_transfer_cases(64, ["kafka", "kafka-outbox"]) == []
 
 
 def test_rounds_are_interleaved_and_the_order_turns() -> None:
     cases = ["by-hand-8", "best-effort", "one-database"]
-    part = Transfers(Databases(()), [1, 2], 3, 1.0, cases, {})
+    part = TransferBenchmark(BenchDatabases(()), [1, 2], 3, 1.0, cases, {})
     first, second, third = "by-hand-unbounded", "best-effort", "one-database"
     expected = [
         f"{name}, {clients} clients"
@@ -98,11 +105,11 @@ def test_rounds_are_interleaved_and_the_order_turns() -> None:
     assert part.results() == []
 
 
-def result(case: str, clients: int) -> Result:
+def result(case: str, clients: int) -> BenchResult:
     return summarise(case, clients, rounds(100))
 
 
-def good() -> list[Result]:
+def good() -> list[BenchResult]:
     """Everything is met, if only just."""
     return [
         replace(result("syncpoint-sqlite", 1), p50_to_baseline=1.25, log_writes=1.0),
@@ -131,8 +138,8 @@ WORSE = [
 ]
 
 
-def met(results: Sequence[Result]) -> list[bool]:
-    return [bar.met for bar in bars.bars(results)]
+def met(results: Sequence[BenchResult]) -> list[bool]:
+    return [bar.met for bar in bars.evaluate_targets(results)]
 
 
 def test_every_bar_is_met_at_its_limit_and_only_what_was_measured_is_told() -> None:
@@ -151,17 +158,17 @@ def test_a_bar_is_not_met_beyond_its_limit(place: int, field: str, value: float)
 def test_growth_compares_three_logs_of_which_one_is_forgotten_from(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    orders: list[Order] = []
+    orders: list[MeasurementRequest] = []
     memory = iter([40.0, 50.0, 41.5] * 2)
 
-    def measured(order: Order) -> Measurement:
+    def measured(order: MeasurementRequest) -> Measurement:
         orders.append(order)
         return replace(rounds(100)[0], memory_mb=next(memory))
 
-    monkeypatch.setattr(growth, "measure_apart", measured)
-    part = growth.Growth(Databases(()), 1, 3.0, 40, tmp_path)
+    monkeypatch.setattr(growth, "measure_in_child", measured)
+    part = growth.GrowthBenchmark(BenchDatabases(()), 1, 3.0, 40, tmp_path)
     for step in part.steps():
-        step.do()
+        step.run()
     files = [Path(order.log.removeprefix("sqlite://")) for order in orders]
     assert [each.name for each in files] == ["growth-empty-0", "growth-kept", "growth-forgetting"]
     assert [each.exists() for each in files] == [False, True, True]

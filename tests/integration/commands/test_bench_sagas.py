@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands.bench import run, saga_part
-from syncpoint.coordinator.commands.bench.workload import Databases
+from syncpoint.coordinator.commands.bench.workload import BenchDatabases
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 OURS = ["saga-plain", "saga-plain-old", "saga-barrier", "saga-transactional"]
@@ -20,9 +20,11 @@ BY_HAND = ["saga-by-hand", "saga-by-hand-journal"]
 @pytest.fixture
 def databases(postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """One server that runs already, and a log that keeps only a few sagas."""
-    found = Databases((postgres_server.start().create_database(f"bench_{secrets.token_hex(4)}"),))
-    monkeypatch.setattr(run, "_databases", lambda stack, clients: found)
-    monkeypatch.setattr(saga_part, "ENDED", 50)
+    found = BenchDatabases(
+        (postgres_server.start().create_database(f"bench_{secrets.token_hex(4)}"),)
+    )
+    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: found)
+    monkeypatch.setattr(saga_part, "FINISHED_SAGAS", 50)
 
 
 def bench(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str, Any]]:

@@ -10,9 +10,9 @@ import pytest
 
 from syncpoint import Coordinator, LockLost, TransactionAborted
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.server.acting import Ask
+from syncpoint.coordinator.server.acting import ActionRequest
 from syncpoint.coordinator.server.locks import free_lock, list_locks, show_lock
-from syncpoint.coordinator.server.problems import Problem
+from syncpoint.coordinator.server.problems import HTTPProblem
 
 
 @pytest.fixture
@@ -31,22 +31,26 @@ async def test_a_person_sees_the_holder_and_frees_the_lock(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.cli.signal.signal", lambda *_: None)
-    monkeypatch.setattr("syncpoint.coordinator.engine.engine.PUBLISHED_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr("syncpoint.coordinator.engine.engine.PUBLISH_AFTER_SECONDS", 0.0)
     place = ("--config", str(config))
     async with Coordinator.from_config(config) as coordinator:
         assert "No lock is held" in await said(capsys, 0, "locks", "list", *place)
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
-                while "stock/17" not in coordinator.engine()._beat().awaits:
+                while "stock/17" not in coordinator.engine()._build_heartbeat().awaits:
                     await asyncio.sleep(0.001)
-                await coordinator.engine().members.beat(coordinator.engine()._beat())
+                await coordinator.engine().members.send_heartbeat(
+                    coordinator.engine()._build_heartbeat()
+                )
                 (told,) = json.loads(await said(capsys, 0, "locks", "list", "--json", *place))
                 assert (told["name"], told["token"]) == ("stock/17", lock.token)
                 assert len(told["waiting"]) == 1
                 assert "stock/17" in await said(capsys, 0, "locks", "list", *place)
                 async with coordinator.transaction() as transaction:
-                    await coordinator.engine().members.beat(coordinator.engine()._beat())
+                    await coordinator.engine().members.send_heartbeat(
+                        coordinator.engine()._build_heartbeat()
+                    )
                     shown = await said(capsys, 0, "show", transaction.id, *place)
                     assert "under locks   stock/17" in shown
                 reason = ("--reason", "its process hangs", *place)
@@ -67,22 +71,22 @@ async def _hold(coordinator: Coordinator) -> None:
 
 async def test_the_dashboard_frees_only_what_was_seen() -> None:
     async with Coordinator("memory:", cluster="shop") as coordinator:
-        with pytest.raises(Problem):
+        with pytest.raises(HTTPProblem):
             await show_lock(coordinator, "stock/17")
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 (seen,) = (await list_locks(coordinator)).locks
                 assert (await show_lock(coordinator, "stock/17")).lock == seen
-                ask = Ask(reason="it hangs", version=seen.version, dry_run=False)
+                ask = ActionRequest(reason="it hangs", version=seen.version, dry_run=False)
                 while (await show_lock(coordinator, "stock/17")).lock == seen:
                     await lock.renew()
-                with pytest.raises(Problem, match="has changed"):
+                with pytest.raises(HTTPProblem, match="has changed"):
                     await free_lock(coordinator, "stock/17", ask)
                 (seen,) = (await list_locks(coordinator)).locks
                 tried = await free_lock(
-                    coordinator, "stock/17", Ask(reason="it hangs", version=seen.version)
+                    coordinator, "stock/17", ActionRequest(reason="it hangs", version=seen.version)
                 )
                 assert tried.dry_run and "would be taken" in tried.said
-                ask = Ask(reason="it hangs", version=seen.version, dry_run=False)
+                ask = ActionRequest(reason="it hangs", version=seen.version, dry_run=False)
                 assert "was taken" in (await free_lock(coordinator, "stock/17", ask)).said
                 assert (await list_locks(coordinator)).locks == []

@@ -10,8 +10,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.lra.codec import start_of
-from syncpoint.participants.postgres.programs import find_programs
+from syncpoint.coordinator.lra.codec import build_start_record
+from syncpoint.participants.postgres.programs import find_binaries
 from syncpoint.postgres import PostgreSQL
 from tests.support.paxos import new_log as new_paxos_log
 from tests.support.postgres import new_database, query
@@ -85,7 +85,7 @@ def test_documented_move_keeps_sagas_and_keys(postgres_servers, drain):
     assert "syncpoint log copy" in output and "--keep-log" in output
 
     assert drain(old, old, "--keep-log")[0] == 0
-    programs = find_programs(postgres_servers[0].major)
+    programs = find_binaries(postgres_servers[0].major)
     dump = subprocess.check_output([programs / "pg_dump", "-N", "syncpoint", old])
     subprocess.run([programs / "psql", "-q", new], input=dump, check=True, capture_output=True)
     assert main(["log", "copy", old, new]) == 0
@@ -104,7 +104,7 @@ def test_drain_waits_for_lra(postgres_server, drain):
         coordinator = Rental(database, database).coordinator
         async with coordinator:
             engine = coordinator.engine()
-            await engine.log.start_saga(start_of(engine.draw(), "client"))
+            await engine.log.start_saga(build_start_record(engine.generate_id(), "client"))
 
     asyncio.run(start_lra())
     code, output = drain(database, database)

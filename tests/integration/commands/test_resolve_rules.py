@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pytest
 
 from syncpoint.coordinator.commands import forget, resolve
-from syncpoint.coordinator.commands.words import person
+from syncpoint.coordinator.commands.words import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import TransactionError
@@ -22,9 +22,9 @@ from syncpoint.coordinator.model import (
     ABORT,
     Branch,
     BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
     Decision,
-    Ending,
-    EndingKind,
     LogId,
     MemberId,
     TransactionId,
@@ -33,7 +33,7 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 from syncpoint.coordinator.operating import resolving
-from syncpoint.coordinator.operating.resolving import read_order
+from syncpoint.coordinator.operating.resolving import parse_order
 from tests.support.told import Records
 from tests.unit.scripted import Scripted
 
@@ -71,7 +71,7 @@ class Place:
         number = BranchId(f"{next(_numbers):016x}")
         return Branch(Xid(self.log_id, DEAD, transaction, number), "stock")
 
-    def quarantined(self, *, kind: EndingKind | None = None, held: bool = True) -> Branch:
+    def quarantined(self, *, kind: BranchOutcomeKind | None = None, held: bool = True) -> Branch:
         branch = self.branch(old=True)
         if held:
             self.stock.prepared[str(branch.xid)] = branch
@@ -90,8 +90,8 @@ class Place:
 
     def resolve(self, branch: Branch, verb: str, *, dry_run: bool = False) -> int:
         named = None if verb == "abort" else branch.id
-        transaction, by = branch.xid.transaction, person()
-        order = read_order(transaction, verb, named, "why", by=by, dry_run=dry_run)
+        transaction, by = branch.xid.transaction, operator_name()
+        order = parse_order(transaction, verb, named, "why", by=by, dry_run=dry_run)
         return resolve.run(self.coordinator, order, as_json=False)
 
     def forget(self, branch: Branch) -> int:
@@ -140,7 +140,7 @@ def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Reco
     assert place.resolve(young, "abort") == 0
     assert "word" not in records.whats(young.xid.transaction), "abort stood already"
 
-    hazard = place.quarantined(kind=EndingKind.HEURISTIC_HAZARD, held=False)
+    hazard = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD, held=False)
     assert place.forget(hazard) == 0
     assert said() == (hazard.xid.transaction, hazard.id, None, me, "mended")
 
@@ -173,7 +173,7 @@ def test_a_word_that_others_give_at_the_same_moment_is_obeyed(
         await place.coordinator.engine().log.give_word(other)
         return ""
 
-    monkeypatch.setattr(resolving, "_other_words", not_yet)
+    monkeypatch.setattr(resolving, "_check_earlier_decisions", not_yet)
     assert place.resolve(branch, "commit") == 4
     assert place.words() == [other] and "commit" not in place.stock.calls
     assert "word" not in records.whats(branch.xid.transaction), "nobody here has given it"
@@ -217,7 +217,7 @@ def test_only_a_quarantined_branch_is_ended_by_a_word(
 ) -> None:
     prepared = place.branch(old=True)
     place.stock.prepared[str(prepared.xid)] = prepared
-    ended = place.quarantined(kind=EndingKind.HEURISTIC_HAZARD)
+    ended = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD)
     for branch, said in ((prepared, "is not quarantined"), (ended, "syncpoint forget")):
         assert place.resolve(branch, "rollback") == 4
         assert said in capsys.readouterr().err
@@ -228,7 +228,9 @@ def test_how_it_ended_is_told_with_its_evidence(
     place: Place, capsys: pytest.CaptureFixture[str]
 ) -> None:
     branch = place.quarantined()
-    place.stock.endings["commit"] = Ending(EndingKind.HEURISTIC_ROLLBACK, "somebody was faster")
+    place.stock.endings["commit"] = BranchOutcome(
+        BranchOutcomeKind.HEURISTIC_ROLLBACK, "somebody was faster"
+    )
     assert place.resolve(branch, "commit") == 0
     assert "ended otherwise: heuristic rollback (somebody was faster)" in capsys.readouterr().out
     assert place.incidents() == []
@@ -289,7 +291,7 @@ def test_a_commit_that_comes_before_the_abort_is_obeyed(
 
 def test_json_tells_a_refusal_too(place: Place, capsys: pytest.CaptureFixture[str]) -> None:
     branch = place.quarantined(held=False)
-    order = read_order(branch.xid.transaction, "commit", branch.id, "why", by="me")
+    order = parse_order(branch.xid.transaction, "commit", branch.id, "why", by="me")
     assert resolve.run(place.coordinator, order, as_json=True) == 4
     told = json.loads(capsys.readouterr().out)
     assert (told["exit_code"], told["asked"], told["said"]) == (4, "commit", "")

@@ -18,11 +18,11 @@ from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd_program import CURRENT, OLD
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.etcd import member
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.etcd.status import SURPLUS_SLACK
 from syncpoint.coordinator.log.etcd import EtcdLog, compaction
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
 from tests.support.etcd import administer, connected, refusal_to_open
@@ -70,8 +70,8 @@ class TestTLS:
     async def test_with_the_right_certificates(self, secured: EmbeddedEtcd, files: Files) -> None:
         url = f"{secured.url('shop')}?ca={files.ca}&cert={files.client}"
         async with connected(url) as client:
-            done = await client.perform(Conditional(then=(Put(b"shop/a", b"1"), Get(b"shop/a"))))
-            assert done.answers[1].pairs[0].value == b"1"
+            done = await client.perform(KVTransaction(then=(Put(b"shop/a", b"1"), Get(b"shop/a"))))
+            assert done.results[1].pairs[0].value == b"1"
 
     def test_what_is_wrong_is_told_with_the_fix(self, secured: EmbeddedEtcd, files: Files) -> None:
         url = secured.url("shop")
@@ -128,7 +128,7 @@ class TestUsers:
             async with asyncio.timeout(30):
                 while member._token == first:
                     await asyncio.sleep(2.1)  # each use prolongs its life
-                    done = await client.perform(Conditional(then=(Put(b"shop/a", b"1"),)))
+                    done = await client.perform(KVTransaction(then=(Put(b"shop/a", b"1"),)))
                     assert done.succeeded
                     await client.get(Get(b"shop/a"))
             await asyncio.to_thread(guarded.kill)
@@ -139,10 +139,10 @@ class TestUsers:
         self, guarded: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(member, "_CONNECT_SECONDS", 60.0)
-        authenticate = member.EtcdMember._authenticate
+        authenticate = member.EtcdEndpoint._authenticate
         begun, may_end = asyncio.Semaphore(0), asyncio.Event()
 
-        async def slowly(self: member.EtcdMember, *given: Any) -> str:
+        async def slowly(self: member.EtcdEndpoint, *given: Any) -> str:
             begun.release()
             await may_end.wait()
             return await authenticate(self, *given)
@@ -150,7 +150,7 @@ class TestUsers:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             (only,) = client._members
             only.close()
-            monkeypatch.setattr(member.EtcdMember, "_authenticate", slowly)
+            monkeypatch.setattr(member.EtcdEndpoint, "_authenticate", slowly)
             while begun.locked():
                 with pytest.raises(LogUnavailable, match="no connection in time"):
                     await client.get(Get(b"shop/a"), seconds=0.2)
@@ -162,7 +162,7 @@ class TestUsers:
     async def test_other_keys_are_refused(self, guarded: EmbeddedEtcd) -> None:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             with pytest.raises(ConfigurationError, match="permission denied"):
-                await client.perform(Conditional(then=(Put(b"other/a", b"1"),)))
+                await client.perform(KVTransaction(then=(Put(b"other/a", b"1"),)))
 
     def test_what_is_wrong_is_told_with_the_fix(self, guarded: EmbeddedEtcd) -> None:
         for wrong, said in {
@@ -195,7 +195,7 @@ def no_status(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def look(url: str) -> dict[str, Finding]:
-    found = (await EtcdLog(EtcdPlace.parse(url)).check(Settings())).findings
+    found = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
     return {each.subject: each for each in found}
 
 
@@ -248,7 +248,7 @@ class TestWithoutRoot:
         monkeypatch.setattr(member, "read_metrics", none)
         url = as_user(guarded, APP, "shop/hidden")
         for _ in range(2):  # made, and recognised
-            log = EtcdLog(EtcdPlace.parse(url))
+            log = EtcdLog(EtcdURL.parse(url))
             await log.open()
             await log.close()
         assert caplog.text.count("may not notice that etcd was restored") == 2
@@ -268,10 +268,10 @@ class TestWithoutRoot:
     ) -> None:
         """Since 2026 only root may let etcd drop them."""
         monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0)
-        monkeypatch.setattr(compaction, "AUTOMATIC_SECONDS", 0)
+        monkeypatch.setattr(compaction, "AUTO_COMPACTION_TIMEOUT", 0)
         caplog.set_level(logging.WARNING, "syncpoint.log")
         url = as_user(guarded, APP, "shop/grows")
-        log = EtcdLog(EtcdPlace.parse(url))
+        log = EtcdLog(EtcdURL.parse(url))
         await log.open()
         for _ in range(4):
             await log.forget(1, claims_before_ms=0)

@@ -11,15 +11,15 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.etcd import client
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.etcd.status import MemberStatus
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.log.base import Incident, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog, versions
-from syncpoint.coordinator.log.etcd.inspection import of_version
-from syncpoint.coordinator.log.shared.layout import Layout
+from syncpoint.coordinator.log.etcd.inspection import check_version
+from syncpoint.coordinator.log.shared.layout import Keyspace
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import Place
 from tests.support.etcd import connected, new_prefix, running
 
@@ -27,7 +27,7 @@ MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 
 
 async def look(url: str) -> dict[str, Finding]:
-    found = (await EtcdLog(EtcdPlace.parse(url)).check(Settings())).findings
+    found = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
     assert len({each.subject for each in found}) == len(found)
     assert all(each.fix or each.level is OK for each in found)
     return {each.subject: each for each in found}
@@ -40,8 +40,8 @@ def levels(found: dict[str, Finding]) -> dict[str, Level]:
 
 async def write(url: str, name: str, value: bytes) -> None:
     async with connected(url) as client:
-        key = f"{client.place.prefix}/{name}".encode()
-        await client.perform(Conditional(then=(Put(key, value),)))
+        key = f"{client.url.prefix}/{name}".encode()
+        await client.perform(KVTransaction(then=(Put(key, value),)))
 
 
 async def test_a_cluster_in_order(etcd_three: EmbeddedEtcd) -> None:
@@ -52,8 +52,8 @@ async def test_a_cluster_in_order(etcd_three: EmbeddedEtcd) -> None:
     assert "the first process that opens it makes the log" in found["log"].message
     assert "syncs to its disk" in found["durability"].message
     async with connected(url) as client:
-        assert (await client.get(Get(*Layout(client.place.prefix).everything))).count == 0
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(url)))
+        assert (await client.get(Get(*Keyspace(client.url.prefix).everything))).count == 0
+    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
     log = await place.open()
     checked = await log.check(Settings())  # type: ignore[attr-defined]
     assert place.identity is not None and checked.log == place.identity.id
@@ -62,7 +62,7 @@ async def test_a_cluster_in_order(etcd_three: EmbeddedEtcd) -> None:
 
 async def test_what_is_unfinished_is_counted(etcd: EmbeddedEtcd) -> None:
     url = etcd.url(new_prefix())
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(url)))
+    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
     log = await place.open()
     for _ in range(3):
         transaction = place.draw()
@@ -95,7 +95,7 @@ async def test_what_is_no_log_of_ours(
 
 
 async def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr(client, "REQUEST_SECONDS", 0.1)
     found = await look("etcd://127.0.0.1:1/shop")
     assert levels(found) == {"place": MUST}
 
@@ -138,7 +138,7 @@ async def test_a_member_that_does_not_sync_and_has_no_room() -> None:
     ],
 )
 def test_versions_that_lose_data(members: tuple[str, ...], voters: int, fix: str) -> None:
-    found = of_version([MemberStatus("a:2379", each) for each in members], voters)
+    found = check_version([EtcdMemberStatus("a:2379", each) for each in members], voters)
     assert found.level is (MUST if fix else OK)
     assert found.fix == (f"upgrade etcd to {fix} or later, one member at a time" if fix else "")
 
@@ -153,15 +153,15 @@ async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
 
     async def open_one(servers: EmbeddedEtcd) -> Finding:
         url = f"etcd://{servers[0].address}/{new_prefix()}"
-        place = Place(lambda: EtcdLog(EtcdPlace.parse(url)))
+        place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
         await place.open()
         await place.close()
         return (await look(url))["version"]
 
     old = running(etcd_servers["old"])
     assert (await open_one(old)).level is OK and "old-etcd" not in told(caplog)
-    alone = msgspec.structs.replace(versions.FLAWS[1], mended=(99,))
-    monkeypatch.setattr(versions, "FLAWS", (alone,))
+    alone = msgspec.structs.replace(versions.DATA_LOSS_BUGS[1], fixed_in=(99,))
+    monkeypatch.setattr(versions, "DATA_LOSS_BUGS", (alone,))
     assert (await open_one(old)).level is MUST and told(caplog).count("old-etcd") == 1
     assert "single member that is killed" in caplog.text and "upgrade etcd to 99" in caplog.text
     # The url names one of three.

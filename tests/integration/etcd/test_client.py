@@ -8,20 +8,20 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.client import Etcd
+from syncpoint.coordinator.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
-    Deleted,
-    Found,
+    DeleteResult,
     Get,
-    Pair,
-    Performed,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    KVTransactionResult,
     Put,
-    Relation,
-    Target,
-    Written,
+    PutResult,
 )
 from tests.support.etcd import connected, new_prefix, running
 
@@ -29,115 +29,125 @@ from tests.support.etcd import connected, new_prefix, running
 @pytest.fixture(params=["one", "old"])
 async def client(
     request: pytest.FixtureRequest, etcd_servers: dict[str, EmbeddedEtcd]
-) -> AsyncIterator[Etcd]:
+) -> AsyncIterator[EtcdStore]:
     async with connected(running(etcd_servers[request.param]).url(new_prefix())) as client:
         yield client
 
 
-def key(client: Etcd, name: str = "") -> bytes:
-    return f"{client.place.prefix}/{name}".encode()
+def key(client: EtcdStore, name: str = "") -> bytes:
+    return f"{client.url.prefix}/{name}".encode()
 
 
-def everything(client: Etcd, **options: object) -> Get:
-    return Get(key(client), f"{client.place.prefix}0".encode(), **options)
+def everything(client: EtcdStore, **options: object) -> Get:
+    return Get(key(client), f"{client.url.prefix}0".encode(), **options)
 
 
-def create(at: bytes, value: bytes) -> Conditional:
+def create(at: bytes, value: bytes) -> KVTransaction:
     """Write the key unless it is there; else read it."""
-    absent = Compare(at, Target.CREATED, Relation.EQUAL, 0)
-    return Conditional((absent,), then=(Put(at, value),), otherwise=(Get(at),))
+    absent = Compare(at, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
+    return KVTransaction((absent,), then=(Put(at, value),), otherwise=(Get(at),))
 
 
-async def test_a_step_creates_a_key_once(client: Etcd) -> None:
+async def test_a_step_creates_a_key_once(client: EtcdStore) -> None:
     at = key(client, "decision")
     first = await client.perform(create(at, b"commit"))
-    assert first == Performed(True, (Written(),), first.revision)
+    assert first == KVTransactionResult(True, (PutResult(),), first.revision)
     second = await client.perform(create(at, b"abort"))
-    stands = Pair(at, b"commit", first.revision, first.revision, 1)
-    assert second == Performed(False, (Found((stands,), 1, False),), first.revision)
+    stands = KeyValue(at, b"commit", first.revision, first.revision, 1)
+    assert second == KVTransactionResult(False, (GetResult((stands,), 1, False),), first.revision)
 
 
-async def test_each_step_inside_another_decides_for_itself(client: Etcd) -> None:
+async def test_each_step_inside_another_decides_for_itself(client: EtcdStore) -> None:
     names = [key(client, f"{number:03}") for number in range(127)]
     for name in names[::2]:
         await client.perform(create(name, b"before"))
-    done = await client.perform(Conditional(then=tuple(create(name, b"now") for name in names)))
-    assert [answer.succeeded for answer in done.answers] == [n % 2 == 1 for n in range(127)]
+    done = await client.perform(KVTransaction(then=tuple(create(name, b"now") for name in names)))
+    assert [answer.succeeded for answer in done.results] == [n % 2 == 1 for n in range(127)]
     values = [pair.value for pair in (await client.get(everything(client))).pairs]
     assert values == [b"now" if n % 2 else b"before" for n in range(127)]
 
 
-async def test_one_operation_too_many_is_refused(client: Etcd) -> None:
+async def test_one_operation_too_many_is_refused(client: EtcdStore) -> None:
     names = [key(client, f"{number}") for number in range(129)]
     with pytest.raises(ConfigurationError, match="a step has at most 128"):
-        await client.perform(Conditional(then=tuple(Put(name, b"") for name in names)))
+        await client.perform(KVTransaction(then=tuple(Put(name, b"") for name in names)))
     # An operation inside a step counts with those beside that step.
-    inner = tuple(Conditional(then=(Put(name, b""),)) for name in names[:128])
+    inner = tuple(KVTransaction(then=(Put(name, b""),)) for name in names[:128])
     with pytest.raises(ConfigurationError, match="a step has at most 128"):
-        await client.perform(Conditional(then=inner))
+        await client.perform(KVTransaction(then=inner))
     assert not (await client.get(everything(client))).count
 
 
-async def test_a_key_is_written_once_in_a_step(client: Etcd) -> None:
+async def test_a_key_is_written_once_in_a_step(client: EtcdStore) -> None:
     at = key(client)
     with pytest.raises(ConfigurationError, match="a step writes a key at most once"):
-        await client.perform(Conditional(then=(create(at, b"commit"), create(at, b"abort"))))
+        await client.perform(KVTransaction(then=(create(at, b"commit"), create(at, b"abort"))))
 
 
-async def test_keys_are_read_in_order_and_deleted(client: Etcd) -> None:
+async def test_keys_are_read_in_order_and_deleted(client: EtcdStore) -> None:
     names = [key(client, f"a{number}") for number in range(3)]
-    await client.perform(Conditional(then=tuple(Put(name, b"value") for name in names)))
+    await client.perform(KVTransaction(then=tuple(Put(name, b"value") for name in names)))
     found = await client.get(everything(client, limit=2))
     assert [pair.key for pair in found.pairs] == names[:2]
     assert (found.count, found.more) == (3, True)
     assert not (await client.get(everything(client, keys_only=True))).pairs[0].value
-    assert await client.get(everything(client, count_only=True)) == Found((), 3, False)
+    assert await client.get(everything(client, count_only=True)) == GetResult((), 3, False)
     done = await client.perform(
-        Conditional(then=(Delete(names[0]), Delete(names[1], key(client, "b"))))
+        KVTransaction(then=(Delete(names[0]), Delete(names[1], key(client, "b"))))
     )
-    assert done.answers == (Deleted(1), Deleted(2))
-    assert await client.get(Get(names[0])) == Found((), 0, False)
+    assert done.results == (DeleteResult(1), DeleteResult(2))
+    assert await client.get(Get(names[0])) == GetResult((), 0, False)
 
 
-async def test_everything_of_a_key_can_be_compared(client: Etcd) -> None:
+async def test_everything_of_a_key_can_be_compared(client: EtcdStore) -> None:
     at = key(client, "b")
     created = (await client.perform(create(at, b"m"))).revision
-    modified = (await client.perform(Conditional(then=(Put(at, b"m"),)))).revision
+    modified = (await client.perform(KVTransaction(then=(Put(at, b"m"),)))).revision
 
     async def holds(compare: Compare) -> bool:
-        return (await client.perform(Conditional((compare,)))).succeeded
+        return (await client.perform(KVTransaction((compare,)))).succeeded
 
     truths = [
-        *((Target.CREATED, created), (Target.MODIFIED, modified), (Target.VERSION, 2)),
-        (Target.VALUE, b"m"),
+        *(
+            (CompareTarget.CREATED, created),
+            (CompareTarget.MODIFIED, modified),
+            (CompareTarget.VERSION, 2),
+        ),
+        (CompareTarget.VALUE, b"m"),
     ]
     for target, value in truths:
-        assert await holds(Compare(at, target, Relation.EQUAL, value))
-        assert not await holds(Compare(at, target, Relation.NOT_EQUAL, value))
-    assert await holds(Compare(at, Target.VALUE, Relation.LESS, b"n"))
-    assert await holds(Compare(at, Target.VALUE, Relation.GREATER, b"l"))
+        assert await holds(Compare(at, target, CompareOperator.EQUAL, value))
+        assert not await holds(Compare(at, target, CompareOperator.NOT_EQUAL, value))
+    assert await holds(Compare(at, CompareTarget.VALUE, CompareOperator.LESS, b"n"))
+    assert await holds(Compare(at, CompareTarget.VALUE, CompareOperator.GREATER, b"l"))
     # An absent key has no value to compare; in a range every key has to fit.
-    assert not await holds(Compare(key(client, "a"), Target.VALUE, Relation.LESS, b"n"))
-    assert await holds(Compare(at, Target.VERSION, Relation.EQUAL, 2, end=key(client, "c")))
+    assert not await holds(
+        Compare(key(client, "a"), CompareTarget.VALUE, CompareOperator.LESS, b"n")
+    )
+    assert await holds(
+        Compare(at, CompareTarget.VERSION, CompareOperator.EQUAL, 2, end=key(client, "c"))
+    )
     await client.perform(create(key(client, "bb"), b""))
-    assert not await holds(Compare(at, Target.VERSION, Relation.EQUAL, 2, end=key(client, "c")))
+    assert not await holds(
+        Compare(at, CompareTarget.VERSION, CompareOperator.EQUAL, 2, end=key(client, "c"))
+    )
 
 
-async def test_an_answer_of_many_megabytes_is_read_whole(client: Etcd) -> None:
+async def test_an_answer_of_many_megabytes_is_read_whole(client: EtcdStore) -> None:
     for number in range(6):
         await client.perform(create(key(client, f"{number}"), bytes([number]) * 1_400_000))
     found = await client.get(everything(client))
     assert [pair.value for pair in found.pairs] == [bytes([n]) * 1_400_000 for n in range(6)]
 
 
-async def test_a_request_that_is_too_large_is_refused(client: Etcd) -> None:
+async def test_a_request_that_is_too_large_is_refused(client: EtcdStore) -> None:
     for size in (1_600_000, 3_000_000):
         with pytest.raises(ConfigurationError, match="--max-request-bytes"):
             await client.perform(create(key(client), bytes(size)))
     assert not (await client.get(everything(client))).count
 
 
-async def test_compaction_may_be_asked_for_again(client: Etcd) -> None:
+async def test_compaction_may_be_asked_for_again(client: EtcdStore) -> None:
     at = key(client)
     revision = (await client.perform(create(at, b"one"))).revision
     await client.compact(revision)
@@ -145,7 +155,7 @@ async def test_compaction_may_be_asked_for_again(client: Etcd) -> None:
     assert (await client.get(Get(at))).pairs[0].value == b"one"
 
 
-async def test_a_member_tells_its_state(client: Etcd) -> None:
+async def test_a_member_tells_its_state(client: EtcdStore) -> None:
     (status,) = await client.status()
     assert status.version.startswith(("3.7.", "3.4."))
     assert status.leader == status.member != 0

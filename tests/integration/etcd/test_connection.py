@@ -14,8 +14,8 @@ from h2.events import DataReceived, RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.etcd.connection import Connection
-from syncpoint.coordinator.etcd.refusals import EtcdRefusal, Remedy
+from syncpoint.coordinator.etcd.connection import GrpcConnection
+from syncpoint.coordinator.etcd.refusals import EtcdError, EtcdErrorKind
 
 METHOD = b"/etcdserverpb.KV/Txn"
 
@@ -67,13 +67,13 @@ class Server(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def connected(**settings: int) -> AsyncIterator[tuple[Connection, Server]]:
+async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, Server]]:
     """`settings` are the server's."""
     server = Server({SettingCodes[name]: value for name, value in settings.items()})
     listener = await asyncio.get_running_loop().create_server(lambda: server, "127.0.0.1", 0)
     host, port = listener.sockets[0].getsockname()
     async with listener:
-        connection = await Connection.connect(f"{host}:{port}", None)
+        connection = await GrpcConnection.connect(f"{host}:{port}", None)
         try:
             yield connection, server
         finally:
@@ -153,6 +153,6 @@ async def test_an_error_of_grpc() -> None:
 
     async with connected() as (connection, server):
         server.answer = refuse
-        with pytest.raises(EtcdRefusal, match="permission denied") as caught:
+        with pytest.raises(EtcdError, match="permission denied") as caught:
             await connection.call(METHOD, b"any", soon())
-        assert caught.value.remedy is Remedy.RIGHT
+        assert caught.value.kind is EtcdErrorKind.PERMISSION_DENIED

@@ -10,15 +10,15 @@ import pytest
 from syncpoint.coordinator.embedded import etcd, server
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.etcd import connected, new_prefix
 
 
 async def test_what_was_acknowledged_survives_a_crash_of_all(etcd_three: EmbeddedEtcd) -> None:
     url = etcd_three.url(new_prefix())
     async with connected(url) as client:
-        at = f"{client.place.prefix}/key".encode()
-        await client.perform(Conditional(then=(Put(at, b"value"),)))
+        at = f"{client.url.prefix}/key".encode()
+        await client.perform(KVTransaction(then=(Put(at, b"value"),)))
     await asyncio.to_thread(etcd_three.kill)
     assert not etcd_three.is_running
     await asyncio.to_thread(etcd_three.start)
@@ -33,7 +33,7 @@ def test_another_node_leads_when_the_leader_is_gone(etcd_three: EmbeddedEtcd) ->
     second = etcd_three.leader()
     assert second is not first
     first.start()
-    assert first.serves and etcd_three.is_running
+    assert first.is_healthy and etcd_three.is_running
 
 
 class TestFailures:

@@ -14,22 +14,22 @@ import pytest
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
 from syncpoint.coordinator.etcd import connection
-from syncpoint.coordinator.etcd.client import Etcd
+from syncpoint.coordinator.etcd.client import EtcdStore
 from syncpoint.coordinator.etcd.pages import read_alarm
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.etcd import administer, connected, new_prefix, refusal_to_open
 from tests.support.proxy import Fault, Proxy, is_probed
 
 WRITERS = 16
 
 
-def write(client: Etcd, name: str, value: bytes = b"") -> Conditional:
-    return Conditional(then=(Put(f"{client.place.prefix}/{name}".encode(), value),))
+def write(client: EtcdStore, name: str, value: bytes = b"") -> KVTransaction:
+    return KVTransaction(then=(Put(f"{client.url.prefix}/{name}".encode(), value),))
 
 
-async def versions(client: Etcd) -> dict[str, int]:
+async def versions(client: EtcdStore) -> dict[str, int]:
     """How often each key was written."""
-    prefix = client.place.prefix
+    prefix = client.url.prefix
     found = await client.get(Get(f"{prefix}/".encode(), f"{prefix}0".encode()), seconds=20)
     return {pair.key.decode().removeprefix(f"{prefix}/"): pair.version for pair in found.pairs}
 
@@ -37,7 +37,7 @@ async def versions(client: Etcd) -> dict[str, int]:
 class Claims:
     """What a client has said of steps that write a key each, and whether that was true."""
 
-    def __init__(self, client: Etcd) -> None:
+    def __init__(self, client: EtcdStore) -> None:
         self.client = client
         self.done: set[str] = set()
         self.unknown: set[str] = set()
@@ -57,7 +57,7 @@ class Claims:
         assert not written.keys() - self.done - self.unknown
 
 
-async def under_load(client: Etcd, disturb: Callable[[], Awaitable[object]]) -> Claims:
+async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]) -> Claims:
     """Disturb while many write, and return when each of them has written again afterwards."""
     claims = Claims(client)
     is_disturbed = False
@@ -168,7 +168,7 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
     async with Proxy(etcd[0].port) as proxy, connected(through(proxy)) as client:
         assert is_probed(client._members[0]._connection)
         proxy.forget_links()
-        monkeypatch.setattr(connection, "IDLE_SECONDS_MOST", 0.0)
+        monkeypatch.setattr(connection, "MAX_IDLE_SECONDS", 0.0)
         await client.perform_once(write(client, "after a while"))
 
 
@@ -195,12 +195,12 @@ async def test_a_full_etcd_says_so_and_still_reads() -> None:
                 await client.perform(write(client, "one more"))
             (status,) = await client.status()
             assert any("NOSPACE" in error for error in status.errors)
-            assert await read_alarm(client.place, etcd[0].address) == "NOSPACE"
+            assert await read_alarm(client.url, etcd[0].address) == "NOSPACE"
         async with connected(etcd.url("any")) as client:  # what is there can still be read
             assert await versions(client) == written
             # To delete and to compact is possible as well; the rest is for the operator.
             alarm = {"memberID": str(status.member), "alarm": "NOSPACE"}
-            done = await client.perform(Conditional(then=(Delete(b"any/", b"any0"),)))
+            done = await client.perform(KVTransaction(then=(Delete(b"any/", b"any0"),)))
             await client.compact(done.revision)
             claims = Claims(client)
             async with asyncio.timeout(30):

@@ -13,22 +13,22 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     KeyState,
     Proposal,
+    Recorded,
     RecordUnreadable,
-    Stands,
-    Unreadable,
+    UndecodableRecord,
 )
 from syncpoint.coordinator.log.commit_delay import CommitDelay
 from syncpoint.coordinator.log.etcd import EtcdLog, compaction
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import Register
+from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.log.shared import claims, proposing
-from syncpoint.coordinator.log.shared.layout import Layout
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.shared.layout import Keyspace
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -40,12 +40,12 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.stores.operations import (
     Compare,
-    Conditional,
+    CompareOperator,
+    CompareTarget,
     Delete,
     Get,
+    KVTransaction,
     Put,
-    Relation,
-    Target,
 )
 from tests.conformance import test_journal_agreement as journals
 from tests.conformance import test_log_agreement as decisions
@@ -67,23 +67,23 @@ async def place(url: str) -> AsyncIterator[Place]:
 
 
 def at(url: str) -> Place:
-    return Place(lambda: EtcdLog(EtcdPlace.parse(url)))
+    return Place(lambda: EtcdLog(EtcdURL.parse(url)))
 
 
-def layout(url: str) -> Layout:
-    return Layout(EtcdPlace.parse(url).prefix)
+def layout(url: str) -> Keyspace:
+    return Keyspace(EtcdURL.parse(url).prefix)
 
 
 async def put(url: str, key: bytes, value: bytes) -> None:
     """As somebody who goes around the log."""
     async with connected(url) as client:
-        await client.perform(Conditional(then=(Put(key, value),)))
+        await client.perform(KVTransaction(then=(Put(key, value),)))
 
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever proposes is told after the first attempt that a log does not answer."""
-    monkeypatch.setattr(proposing, "ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr(proposing, "REQUEST_SECONDS", 0.1)
 
 
 # Lost answers.
@@ -100,7 +100,7 @@ async def test_it_answers_the_same_when_answers_and_requests_are_lost(
         place = at(f"etcd://127.0.0.1:{proxy.port}/{prefix}")
         log = await place.open()
         assert place.identity is not None
-        reference = MemoryLog(Register(place.identity))
+        reference = MemoryLog(LogState(place.identity))
         await reference.open()
         asker = about.Asker(place, draw)
         for number in range(150):
@@ -110,7 +110,7 @@ async def test_it_answers_the_same_when_answers_and_requests_are_lost(
                 fault = draw.choice((Fault.LOSE_ANSWER, Fault.LOSE_REQUEST))
                 proxy.on(f"{prefix}/".encode(), fault)
             found = await about.answered(call, log)
-            if isinstance(expected, Stands) and isinstance(found, Stands):
+            if isinstance(expected, Recorded) and isinstance(found, Recorded):
                 assert found.record == expected.record, number
             elif not isinstance(expected, int):  # how many were forgotten is not known then
                 assert found == expected, number
@@ -127,9 +127,9 @@ async def test_a_proposal_knows_its_own_record_again(etcd: EmbeddedEtcd) -> None
         transaction = place.draw()
         proxy.on(b"record/", Fault.LOSE_ANSWER)
         proposal = Proposal(transaction, place.commit(transaction, "orders"), (KEY,))
-        assert stands(await log.propose(proposal)).ours
+        assert stands(await log.propose(proposal)).created
         assert proxy.fired == [Fault.LOSE_ANSWER]
-        assert not stands(await log.propose(proposal)).ours
+        assert not stands(await log.propose(proposal)).created
         await place.close()
 
 
@@ -171,7 +171,7 @@ async def test_a_silent_etcd_is_told_in_time_and_nothing_is_presumed(etcd: Embed
 async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
     place = at(etcd_three.url(new_prefix()))
     logs = [await place.open() for _ in range(3)]
-    answers: dict[str, list[Stands]] = {}
+    answers: dict[str, list[Recorded]] = {}
 
     async def propose(number: int) -> None:
         for _ in range(40):
@@ -217,7 +217,7 @@ async def test_two_may_forget_at_a_time(place: Place) -> None:
 
 
 def is_always_true(key: bytes) -> Compare:
-    return Compare(key, Target.VERSION, Relation.NOT_EQUAL, 1 << 40)
+    return Compare(key, CompareTarget.VERSION, CompareOperator.NOT_EQUAL, 1 << 40)
 
 
 @pytest.mark.parametrize("careless", [False, True])
@@ -226,7 +226,7 @@ async def test_who_forgets_late_spares_a_key_that_was_taken_again(
 ) -> None:
     """With `careless` the deletion compares nothing, and the check has to notice it."""
     if careless:
-        monkeypatch.setattr(claims, "stands", is_always_true)
+        monkeypatch.setattr(claims, "is_present", is_always_true)
     slow, quick = await place.open(), await place.open()
     former, later = place.draw(), place.draw()
     decision = place.commit(former, "orders")
@@ -235,20 +235,22 @@ async def test_who_forgets_late_spares_a_key_that_was_taken_again(
     await quick.raise_horizon(later)
     await quick.forget(10, claims_before_ms=0)
     has_looked, may_delete = asyncio.Event(), asyncio.Event()
-    write_all = Store.write_all
+    write_all = LogStore.write_all
 
-    async def held_up(self: Store, steps: Any, *, adds: bool = True) -> Any:
+    async def held_up(self: LogStore, steps: Any, *, adds: bool = True) -> Any:
         if steps and self is slow._store:  # type: ignore[attr-defined]
             has_looked.set()
             await may_delete.wait()
         return await write_all(self, steps, adds=adds)
 
-    monkeypatch.setattr(Store, "write_all", held_up)
+    monkeypatch.setattr(LogStore, "write_all", held_up)
     expired_ms = id_time_ms(former) + 1
     forgetting = asyncio.ensure_future(slow.forget(10, claims_before_ms=expired_ms))
     await has_looked.wait()
     await quick.forget(10, claims_before_ms=expired_ms)
-    assert stands(await quick.propose(Proposal(later, place.commit(later, "orders"), (KEY,)))).ours
+    assert stands(
+        await quick.propose(Proposal(later, place.commit(later, "orders"), (KEY,)))
+    ).created
     may_delete.set()
     await forgetting
     assert (await quick.read_key(KEY) == KeyState(later, True)) is not careless
@@ -265,7 +267,7 @@ async def test_former_values_go_when_they_are_old(
         return await asyncio.to_thread(administer, etcd[0], "kv/range", key=key, revision=revision)
 
     async with connected(url) as client:
-        revision = (await client.perform(Conditional(then=(Get(b"any"),)))).revision
+        revision = (await client.perform(KVTransaction(then=(Get(b"any"),)))).revision
     for log in logs * 3:
         await log.raise_horizon(place.draw())
         await log.forget(10, claims_before_ms=0)
@@ -323,7 +325,7 @@ async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
     await log.raise_horizon(place.draw())
     assert await log.forget(10, claims_before_ms=0) == 1
     shown = (await log.scan(None, 10)).records
-    assert [(type(each), each.transaction) for each in shown] == [(Unreadable, damaged)]
+    assert [(type(each), each.transaction) for each in shown] == [(UndecodableRecord, damaged)]
     everything = (await log.scan(None, 10, unfinished_only=False)).records
     assert [each.transaction for each in everything] == [damaged, later], "neither is ever deleted"
 
@@ -352,7 +354,7 @@ async def copy(source: str, target: str) -> None:
     async with connected(source) as one, connected(target) as other:
         found = await one.get(Get(*layout(source).everything))
         for pair in found.pairs:
-            await other.perform(Conditional(then=(Put(pair.key, pair.value),)))
+            await other.perform(KVTransaction(then=(Put(pair.key, pair.value),)))
 
 
 @pytest.mark.usefixtures("hurried")
@@ -391,7 +393,7 @@ async def test_who_had_a_log_open_that_was_made_anew_writes_nothing_into_it(
     former = await place.open()
     transaction = place.draw()
     async with connected(url) as client:
-        await client.perform(Conditional(then=(Delete(*layout(url).everything),)))
+        await client.perform(KVTransaction(then=(Delete(*layout(url).everything),)))
     new = at(url)
     log = await new.open()
     with pytest.raises(LogUnavailable, match="replaced or restored while it was open"):

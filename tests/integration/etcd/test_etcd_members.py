@@ -14,28 +14,28 @@ import pytest
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.members.base import Beat, Members
-from syncpoint.coordinator.members.shared import SILENT_SECONDS
+from syncpoint.coordinator.members.base import Heartbeat, Membership
+from syncpoint.coordinator.members.shared import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import Get
 from tests.support.etcd import connected, new_prefix
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
-FIRST = Beat(clock_ms=1_000, count=1)
+FIRST = Heartbeat(clock_ms=1_000, count=1)
 
 JOIN = """
 import asyncio, os, sys
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.log import open_log
 
 async def main():
     members = open_log(sys.argv[1])[1]
-    await members.join(sys.argv[2], Beat(1, 1))
+    await members.join(sys.argv[2], Heartbeat(1, 1))
     if os.fork() == 0:
         try:
-            await members.beat(Beat(2, 2))
+            await members.beat(Heartbeat(2, 2))
         except ConfigurationError as error:
             print(error, flush=True)
         await members.leave()
@@ -52,7 +52,7 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 
 @pytest.fixture
-async def watcher(url: str) -> AsyncIterator[Members]:
+async def watcher(url: str) -> AsyncIterator[Membership]:
     members = open_log(url)[1]
     await members.join(ONE, FIRST)
     yield members
@@ -60,7 +60,7 @@ async def watcher(url: str) -> AsyncIterator[Members]:
 
 
 @pytest.fixture
-def process(url: str, watcher: Members) -> Iterator[subprocess.Popen[str]]:
+def process(url: str, watcher: Membership) -> Iterator[subprocess.Popen[str]]:
     """Another member, which has left a forked copy of itself behind."""
     with subprocess.Popen(
         [sys.executable, "-W", "ignore", "-c", JOIN, url, OTHER],
@@ -75,14 +75,14 @@ def process(url: str, watcher: Members) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-async def until_it_sees(members: Members, wanted: set[MemberId]) -> None:
+async def until_it_sees(members: Membership, wanted: set[MemberId]) -> None:
     async with asyncio.timeout(20):
         while set(await members.alive()) != wanted:
             await asyncio.sleep(0.01)
 
 
 async def test_a_killed_process_is_missed_and_its_key_goes(
-    process: subprocess.Popen[str], watcher: Members, url: str
+    process: subprocess.Popen[str], watcher: Membership, url: str
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
     process.kill()
@@ -90,13 +90,13 @@ async def test_a_killed_process_is_missed_and_its_key_goes(
     assert OTHER not in await outsider.alive(), "who comes later waits for a sign of life"
     await until_it_sees(watcher, {ONE})
     async with connected(url) as client, asyncio.timeout(20):
-        start = f"{client.place.prefix}/member/".encode()
+        start = f"{client.url.prefix}/member/".encode()
         while (await client.get(Get(start, start[:-1] + b"0"))).count > 1:
             await asyncio.sleep(0.01)
 
 
 async def test_a_paused_process_comes_back(
-    process: subprocess.Popen[str], watcher: Members
+    process: subprocess.Popen[str], watcher: Membership
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
     process.send_signal(signal.SIGSTOP)
@@ -107,7 +107,7 @@ async def test_a_paused_process_comes_back(
 
 @pytest.mark.parametrize("etcd_is", ["paused", "killed"])
 async def test_nobody_dies_of_an_etcd_that_is_away(
-    etcd_is: str, process: subprocess.Popen[str], watcher: Members, etcd: EmbeddedEtcd
+    etcd_is: str, process: subprocess.Popen[str], watcher: Membership, etcd: EmbeddedEtcd
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
     stop: dict[str, Callable[[], None]] = {"paused": etcd[0].pause, "killed": etcd[0].kill}
@@ -116,8 +116,8 @@ async def test_nobody_dies_of_an_etcd_that_is_away(
     began = clock()
     with pytest.raises(LogUnavailable):
         while True:
-            await watcher.beat(FIRST)
-    while clock() < began + 2 * SILENT_SECONDS:  # longer than any member may be silent
+            await watcher.send_heartbeat(FIRST)
+    while clock() < began + 2 * MIN_FAILURE_TIMEOUT:  # longer than any member may be silent
         await asyncio.sleep(0.1)
     etcd[0].resume()
     await asyncio.to_thread(etcd.start)

@@ -17,13 +17,13 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands.demo.crash import kill_at
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.log.base import PAGE, Incident, Page, Proposal
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.log.base import PAGE_SIZE, Incident, Proposal, RecordPage
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.journal import SagaPage
-from syncpoint.coordinator.log.shared.layout import Layout
+from syncpoint.coordinator.log.shared.layout import Keyspace
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import Place
 from tests.support.etcd import connected, new_prefix
 from tests.support.stage import ACCOUNT, AMOUNT, DatabaseStage, service
@@ -43,7 +43,7 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 @pytest.fixture
 async def place(url: str) -> AsyncIterator[Place]:
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(url)))
+    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
     yield place
     await place.close()
 
@@ -51,14 +51,14 @@ async def place(url: str) -> AsyncIterator[Place]:
 async def write(url: str, *names: str) -> None:
     """As somebody who goes around the log."""
     async with connected(url) as client:
-        keys = (f"{client.place.prefix}/{name}".encode() for name in names)
-        await client.perform(Conditional(then=tuple(Put(key, b"hello") for key in keys)))
+        keys = (f"{client.url.prefix}/{name}".encode() for name in names)
+        await client.perform(KVTransaction(then=tuple(Put(key, b"hello") for key in keys)))
 
 
 async def values(url: str) -> dict[str, bytes]:
     async with connected(url) as client:
-        found = await client.get(Get(*Layout(client.place.prefix).everything))
-    start = len(client.place.prefix) + 1
+        found = await client.get(Get(*Keyspace(client.url.prefix).everything))
+    start = len(client.url.prefix) + 1
     return {pair.key[start:].decode(errors="replace"): pair.value for pair in found.pairs}
 
 
@@ -72,11 +72,11 @@ async def test_the_log_passes_over_them_and_says_so_once(
     await write(url, *FOREIGN)
     for _ in range(2):
         for unfinished_only in (True, False):
-            page = await log.scan(None, PAGE, unfinished_only=unfinished_only)
+            page = await log.scan(None, PAGE_SIZE, unfinished_only=unfinished_only)
             assert ([each.transaction for each in page.records], page.after) == (ids, None)
         assert (*await log.incidents(), *await log.resources(), *await log.words()) == ()
     passed = [vars(each) for each in records.all if getattr(each, "what", "") == "passed-over"]
-    prefix = EtcdPlace.parse(url).prefix
+    prefix = EtcdURL.parse(url).prefix
     assert sorted(each["key"] for each in passed) == sorted(
         f"{prefix}/{name}" for name in FOREIGN if name not in OF_SAGAS
     )
@@ -93,7 +93,7 @@ async def test_a_scan_goes_on_behind_them(place: Place, url: str) -> None:
     assert first.after == ids[0]
     second = await log.scan(first.after, 1, unfinished_only=False)
     assert [each.transaction for each in (*first.records, *second.records)] == ids
-    assert await log.scan(ids[1], 1, unfinished_only=False) == Page((), None)
+    assert await log.scan(ids[1], 1, unfinished_only=False) == RecordPage((), None)
     await log.raise_horizon(place.draw())
     assert await log.forget(1, claims_before_ms=0) + await log.forget(5, claims_before_ms=0) == 2
     left = {name for name in await values(url) if name.startswith(("record/", "left/"))}
@@ -141,7 +141,7 @@ def test_recovery_goes_on_and_check_names_them(
     assert told("drain")[0] == told("list", "--all")[0] == 0
     code, checked = told("check")
     (found,) = (each for each in checked["log"]["findings"] if each["level"] == "must-change")
-    prefix = EtcdPlace.parse(url).prefix
+    prefix = EtcdURL.parse(url).prefix
     assert code == 2 and all(f"{prefix}/{name}" in found["message"] for name in FOREIGN)
     kept = asyncio.run(values(url))
     assert all(kept[name] == b"hello" for name in FOREIGN)

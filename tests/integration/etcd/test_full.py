@@ -12,13 +12,13 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd_program import OLD
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import Log, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.shared import saga_ids
-from syncpoint.coordinator.log.shared.store import Store
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Put
+from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
 from tests.conformance.journal_suite import ended, opened
 from tests.conformance.journal_suite_commits import keep
@@ -37,9 +37,9 @@ def small() -> Iterator[EmbeddedEtcd]:
         yield etcd
 
 
-async def make_room(small: EmbeddedEtcd, client: Etcd) -> None:
+async def make_room(small: EmbeddedEtcd, client: EtcdStore) -> None:
     """What an operator does, once something was deleted."""
-    done = await client.perform(Conditional(then=(Delete(b"no such key"),)))
+    done = await client.perform(KVTransaction(then=(Delete(b"no such key"),)))
     await client.compact(done.revision)
     await asyncio.to_thread(administer, small[0], "maintenance/defragment")
     (status,) = await client.status()
@@ -59,7 +59,7 @@ async def fill(log: Log, place: Place) -> bool:
         answers = await asyncio.gather(*map(log.propose, proposals), return_exceptions=True)
         if any(isinstance(answer, LogFull) for answer in answers):
             return True
-        assert all(stands(answer).ours for answer in answers)
+        assert all(stands(answer).created for answer in answers)
         taken += len(ids) * len(LARGE)
     return False
 
@@ -69,25 +69,25 @@ async def test_decisions_that_share_a_step_count_for_the_quota(
     uncounted: bool, small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This version does not look into a step inside another: untold, it would never be full."""
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(small.url("shop"))))
+    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
     log = await place.open()
-    write = Store._write
+    write = LogStore._write
 
-    async def silent(self: Store, *arguments: Any, **options: Any) -> Any:
+    async def silent(self: LogStore, *arguments: Any, **options: Any) -> Any:
         return await write(self, *arguments, **options | {"adds": False})
 
     if uncounted:
-        monkeypatch.setattr(Store, "_write", silent)
+        monkeypatch.setattr(LogStore, "_write", silent)
     assert await fill(log, place) is not uncounted
     monkeypatch.undo()
     await place.close()
     async with connected(small.url("shop")) as client:
-        await client.perform(Conditional(then=(Delete(b"shop/", b"shop0"),)))
+        await client.perform(KVTransaction(then=(Delete(b"shop/", b"shop0"),)))
         await make_room(small, client)
 
 
 async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd) -> None:
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(small.url("shop"))))
+    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
     log = await opened(place)
     await ended(place, log, "order-42", 10)
     transaction = place.draw()
@@ -108,17 +108,17 @@ async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd)
     with pytest.raises(LogFull):
         await log.propose(Proposal(full, place.commit(full, "orders")))
     async with connected(small.url("shop")) as client:
-        await client.perform(Conditional(then=(Delete(b"shop/record/", b"shop/record0"),)))
+        await client.perform(KVTransaction(then=(Delete(b"shop/record/", b"shop/record0"),)))
         await make_room(small, client)
-    assert stands(await log.propose(Proposal(full, place.commit(full, "orders")))).ours
+    assert stands(await log.propose(Proposal(full, place.commit(full, "orders")))).created
     await place.close()
 
 
 async def test_the_first_ids_of_sagas_go_where_there_are_too_many(
     small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saga_ids, "KEPT_MOST", 2)
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(small.url(new_prefix()))))
+    monkeypatch.setattr(saga_ids, "MAX_TOMBSTONES", 2)
+    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url(new_prefix()))))
     log = await opened(place)
     for number in range(5):
         await ended(place, log, f"{number}", number)
@@ -145,11 +145,11 @@ async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEt
         transferring = asyncio.ensure_future(transfer())
         with pytest.raises(LogUnavailable):
             for number in range(2_000):  # it notices late that it is full
-                await client.perform(Conditional(then=(Put(b"others/%d" % number, LARGE),)))
+                await client.perform(KVTransaction(then=(Put(b"others/%d" % number, LARGE),)))
         async with asyncio.timeout(10):
             while not transferring.done():  # until a beat is refused
                 try:
-                    coordinator.engine().draw()
+                    coordinator.engine().generate_id()
                 except LogFull:
                     break
                 await asyncio.sleep(0)
@@ -159,7 +159,7 @@ async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEt
         while not (a.store.prepared and b.store.prepared):
             await asyncio.sleep(0)
         assert not transferring.done()
-        await client.perform(Conditional(then=(Delete(b"others/", b"others0"),)))
+        await client.perform(KVTransaction(then=(Delete(b"others/", b"others0"),)))
         await make_room(small, client)
         await transferring
         assert (a.committed, b.committed) == ({"alice": 1}, {"bob": 1})

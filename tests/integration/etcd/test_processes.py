@@ -12,17 +12,17 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
-from syncpoint.coordinator.extras import to_install
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.etcd import connected, new_prefix
 
-STEP = Conditional(then=(Put(b"processes", b"value"), Get(b"processes")))
+STEP = KVTransaction(then=(Put(b"processes", b"value"), Get(b"processes")))
 
 
 def test_it_can_be_opened_again_on_another_loop(etcd: EmbeddedEtcd) -> None:
-    client = Etcd(EtcdPlace.parse(etcd.url(new_prefix())))
+    client = EtcdStore(EtcdURL.parse(etcd.url(new_prefix())))
 
     async def use() -> None:
         await client.open()
@@ -46,7 +46,7 @@ async def test_a_forked_child_is_told_to_open_its_own(etcd: EmbeddedEtcd) -> Non
         assert (await client.perform(STEP)).succeeded
 
 
-def _in_child(client: Etcd) -> None:
+def _in_child(client: EtcdStore) -> None:
     """Ends the process: 0 where all is as it should be."""
 
     async def use() -> None:
@@ -93,5 +93,5 @@ async def test_a_missing_package_is_named(
     etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ConfigurationError, match=re.escape(to_install("etcd"))):
-        await Etcd(EtcdPlace.parse(etcd.url())).open()
+    with pytest.raises(ConfigurationError, match=re.escape(install_command("etcd"))):
+        await EtcdStore(EtcdURL.parse(etcd.url())).open()

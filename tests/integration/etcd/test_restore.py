@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, Node
-from syncpoint.coordinator.embedded.etcd_program import OLD, find_tool
+from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
+from syncpoint.coordinator.embedded.etcd_program import OLD, find_etcdctl
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.etcd import status
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.shared import proposing
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.stores.operations import Conditional, Put
+from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.conformance.log_suite import Place, stands
 from tests.support.etcd import connected
 
@@ -38,16 +38,16 @@ def etcd(data: Path) -> Iterator[EmbeddedEtcd]:
 
 @pytest.fixture
 async def place(etcd: EmbeddedEtcd) -> AsyncIterator[Place]:
-    place = Place(lambda: EtcdLog(EtcdPlace.parse(etcd.url("shop"))))
+    place = Place(lambda: EtcdLog(EtcdURL.parse(etcd.url("shop"))))
     yield place
     await place.close()
 
 
 def etcdctl(*arguments: str) -> None:
-    subprocess.run([find_tool(), *arguments], env={"ETCDCTL_API": "3"}, check=True)
+    subprocess.run([find_etcdctl(), *arguments], env={"ETCDCTL_API": "3"}, check=True)
 
 
-def restore(node: Node, snapshot: Path, data: Path) -> None:
+def restore(node: EtcdNode, snapshot: Path, data: Path) -> None:
     """As an operator does who keeps all names: the cluster gets the id that it had."""
     node.stop()
     shutil.rmtree(data)
@@ -72,14 +72,14 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With `careless` only the cluster's id is looked at, and the test has to notice it."""
-    monkeypatch.setattr(proposing, "ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr(proposing, "REQUEST_SECONDS", 0.1)
     if careless:
         monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
     log = await place.open()
     async with connected(etcd.url("others")) as client:
         # Each makes a revision, of which it takes more than the two numbers may be apart.
         writes = 1 if careless else status.SURPLUS_SLACK + 100
-        step = Conditional(then=(Put(b"others/any", b""),))
+        step = KVTransaction(then=(Put(b"others/any", b""),))
         await asyncio.gather(*(client.perform(step, seconds=20) for _ in range(writes)))
         (before,) = await client.status()
     snapshot = data.with_name("snapshot")
@@ -87,7 +87,7 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
         etcdctl, "--endpoints", etcd[0].address, "snapshot", "save", f"{snapshot}"
     )
     lost = place.draw()
-    assert stands(await log.propose(Proposal(lost, ABORT))).ours
+    assert stands(await log.propose(Proposal(lost, ABORT))).created
     await asyncio.to_thread(restore, etcd[0], snapshot, data)
     async with connected(etcd.url("others")) as client:
         (after,) = await client.status()
@@ -95,7 +95,7 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
 
     commit = Proposal(lost, place.commit(lost, "orders"))
     if careless:
-        assert stands(await log.propose(commit)).ours, "it is decided twice"
+        assert stands(await log.propose(commit)).created, "it is decided twice"
         return
     with pytest.raises(LogUnavailable, match="restored from a snapshot"):
         await log.propose(commit)

@@ -18,7 +18,7 @@ async def until_nothing_begins(coordinator: Coordinator) -> str:
     async with asyncio.timeout(30):
         while True:
             try:
-                coordinator.engine().draw()
+                coordinator.engine().generate_id()
             except LogUnavailable as error:
                 return str(error)
             await asyncio.sleep(0.01)

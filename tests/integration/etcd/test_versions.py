@@ -14,22 +14,22 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.client import Etcd
-from syncpoint.coordinator.etcd.place import EtcdPlace
+from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import (
-    Attempt,
+    CompletionMark,
+    DecisionRecord,
     Incident,
+    KeyAttempt,
     KeyState,
-    Mark,
     Proposal,
-    Record,
-    Resource,
+    RegisteredResource,
     Word,
 )
 from syncpoint.coordinator.log.etcd import EtcdLog, opening
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.log.shared.layout import Layout
-from syncpoint.coordinator.log.shared.opening import Label
+from syncpoint.coordinator.log.shared.layout import Keyspace
+from syncpoint.coordinator.log.shared.opening import LogLabel
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -43,7 +43,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import KEY, MEMBER, stands
 from tests.support.etcd import connected, new_prefix
 
@@ -54,7 +54,7 @@ COMMITTED, DELEGATED, ABORTED, RESOLVED = (id_floor(CREATED_MS + each) for each 
 ONE, OTHER = BranchId("1" * 16), BranchId("2" * 16)
 SAGA = SagaStart("order-17", RunId(id_floor(CREATED_MS + 9)), "place_order", b"arguments")
 ENTRIES = (b"first step", b"second step")
-ATTEMPT = Attempt(COMMITTED, 10_000, MEMBER)
+ATTEMPT = KeyAttempt(COMMITTED, 10_000, MEMBER)
 INCIDENT = Incident("sp:x", "stock", None, "seen", CREATED_MS)
 WORD = Word("sp:gone", Verdict.ABORT, "no such order", "ann", CREATED_MS)
 
@@ -74,57 +74,59 @@ COMMIT = Decision(
 
 
 @pytest.fixture
-async def place(etcd: EmbeddedEtcd) -> EtcdPlace:
-    return EtcdPlace.parse(etcd.url(new_prefix()))
+async def place(etcd: EmbeddedEtcd) -> EtcdURL:
+    return EtcdURL.parse(etcd.url(new_prefix()))
 
 
 @pytest.fixture
-async def client(place: EtcdPlace) -> AsyncIterator[Etcd]:
+async def client(place: EtcdURL) -> AsyncIterator[EtcdStore]:
     async with connected(str(place)) as client:
         yield client
 
 
-async def label(client: Etcd, place: EtcdPlace, written: bytes) -> bytes:
+async def label(client: EtcdStore, place: EtcdURL, written: bytes) -> bytes:
     """What stands under the key `log`, as if this cluster had always had it."""
-    cluster = opening.cluster_of(await client.status(), place)
-    known = msgspec.json.decode(written, type=Label)
+    cluster = opening.first_reachable_member(await client.status(), place)
+    known = msgspec.json.decode(written, type=LogLabel)
     return msgspec.json.encode(
         msgspec.structs.replace(known, cluster=f"{cluster.cluster:016x}", surplus=cluster.surplus)
     )
 
 
-async def leave(client: Etcd, place: EtcdPlace, keys: dict[str, str]) -> EtcdLog:
+async def leave(client: EtcdStore, place: EtcdURL, keys: dict[str, str]) -> EtcdLog:
     """Write the keys below the prefix as they are, and open the log that they make."""
-    prefix = Layout(place.prefix).everything
+    prefix = Keyspace(place.prefix).everything
     values = {name.encode("latin-1"): value.encode("latin-1") for name, value in keys.items()}
     values[b"log"] = await label(client, place, values[b"log"])
     puts = tuple(Put(prefix.key(name), value) for name, value in values.items())
-    await client.perform(Conditional((), puts))
+    await client.perform(KVTransaction((), puts))
     log = EtcdLog(place)
     assert (await log.open()).id == LOG
     return log
 
 
-async def test_a_log_of_the_first_format_is_read_and_used(client: Etcd, place: EtcdPlace) -> None:
+async def test_a_log_of_the_first_format_is_read_and_used(
+    client: EtcdStore, place: EtcdURL
+) -> None:
     log = await leave(client, place, json.loads(SAMPLE.read_text()))
     try:
         assert (await log.read(COMMITTED)).horizon == id_floor(CREATED_MS)
         assert (await log.scan(None, 10, unfinished_only=False)).records == (
-            Record(COMMITTED, COMMIT, b"result", ended=frozenset({ONE})),
-            Record(DELEGATED, delegated(DELEGATED)),
-            Record(ABORTED, ABORT),
-            Record(RESOLVED, delegated(RESOLVED), answer=Verdict.COMMIT),
+            DecisionRecord(COMMITTED, COMMIT, b"result", ended=frozenset({ONE})),
+            DecisionRecord(DELEGATED, delegated(DELEGATED)),
+            DecisionRecord(ABORTED, ABORT),
+            DecisionRecord(RESOLVED, delegated(RESOLVED), answer=Verdict.COMMIT),
         )
         assert await log.read_key(KEY) == KeyState(COMMITTED, True, b"result", ATTEMPT)
-        orders = Resource("orders", "system 7", COMMITTED, CREATED_MS)
+        orders = RegisteredResource("orders", "system 7", COMMITTED, CREATED_MS)
         assert list(await log.resources()) == [orders]
         assert list(await log.incidents()) == [INCIDENT]
         assert list(await log.words()) == [WORD]
         assert await log.find_saga(SAGA.saga) == SagaRun(SAGA, len(ENTRIES))
         assert tuple(await log.entries(SAGA.run, 0, 10)) == ENTRIES
 
-        assert not stands(await log.propose(Proposal(COMMITTED, ABORT))).ours
-        await log.finish([Mark(COMMITTED, OTHER), Mark(RESOLVED, ONE)])
+        assert not stands(await log.propose(Proposal(COMMITTED, ABORT))).created
+        await log.finish([CompletionMark(COMMITTED, OTHER), CompletionMark(RESOLVED, ONE)])
         assert await log.record_answer(DELEGATED, Verdict.ABORT) is Verdict.ABORT
         assert (await log.scan(None, 10)).records == ()
     finally:
@@ -132,7 +134,7 @@ async def test_a_log_of_the_first_format_is_read_and_used(client: Etcd, place: E
 
 
 async def test_what_is_written_today_is_read_by_the_first_release(
-    client: Etcd, place: EtcdPlace
+    client: EtcdStore, place: EtcdURL
 ) -> None:
     """It is the same to the last byte, so that both may run side by side."""
     sample = json.loads(SAMPLE.read_text())
@@ -145,8 +147,8 @@ async def test_what_is_written_today_is_read_by_the_first_release(
             Proposal(ABORTED, ABORT),
             Proposal(RESOLVED, delegated(RESOLVED)),
         ):
-            assert stands(await log.propose(proposal)).ours
-        await log.finish([Mark(COMMITTED, ONE)])
+            assert stands(await log.propose(proposal)).created
+        await log.finish([CompletionMark(COMMITTED, ONE)])
         await log.record_answer(RESOLVED, Verdict.COMMIT)
         for number, entry in enumerate(ENTRIES):
             await log.append(SAGA.run, number, entry)
@@ -156,7 +158,7 @@ async def test_what_is_written_today_is_read_by_the_first_release(
         await log.give_word(WORD)
     finally:
         await log.close()
-    prefix = Layout(place.prefix).everything
+    prefix = Keyspace(place.prefix).everything
     found = {
         prefix.name(pair.key).decode("latin-1"): pair.value.decode("latin-1")
         for pair in (await client.get(Get(*prefix))).pairs

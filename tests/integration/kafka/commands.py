@@ -16,9 +16,9 @@ from typing import Any
 
 from syncpoint.coordinator.participant import Finding
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import Cluster
-from syncpoint.participants.kafka.location import Location
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.support.kafka_forms import ALTER_CONFIGS, CREATE_ACLS, WRITE_MARKERS
 
 _KINDS = {"topics": 2, "brokers": 4}
@@ -46,7 +46,7 @@ async def type_commands(servers: str, text: str) -> int:
 
     Fails for a command that names other servers, and for one that is refused.
     """
-    cluster = Cluster("admin", Location.of("admin", servers))
+    cluster = KafkaCluster("admin", KafkaConnectionConfig.from_options("admin", servers))
     await cluster.open()
     try:
         commands = re.findall(r"kafka-(configs|acls|transactions)\.sh ([^;,\n]*)", text)
@@ -55,7 +55,7 @@ async def type_commands(servers: str, text: str) -> int:
                 await _abort(cluster, servers, shlex.split(arguments))
                 continue
             request = _READ[tool](servers, shlex.split(arguments))
-            (answer, *_) = await cluster.ask_every_broker(lambda request=request: request)
+            (answer, *_) = await cluster.request_all_brokers(lambda request=request: request)
             for code, why, *_ in answer.responses if tool == "configs" else answer.results:
                 assert code == 0, f"{arguments}: {why}"
         return len(commands)
@@ -63,7 +63,7 @@ async def type_commands(servers: str, text: str) -> int:
         await cluster.close()
 
 
-async def _abort(cluster: Cluster, servers: str, arguments: list[str]) -> None:
+async def _abort(cluster: KafkaCluster, servers: str, arguments: list[str]) -> None:
     """Of one partition, whose leader knows the producer by the offset at which it began."""
     parser = _parser()
     parser.add_argument("verb", choices=["abort"])
@@ -74,19 +74,19 @@ async def _abort(cluster: Cluster, servers: str, arguments: list[str]) -> None:
     assert given.bootstrap_server == servers
     place = {given.topic: [given.partition]}
     leader = (await cluster.topic(given.topic)).leaders[given.partition]
-    answer = await cluster.ask(leader, messages.describe_producers(place))
+    answer = await cluster.request(leader, messages.describe_producers(place))
     ((_, ((_, _, _, producers),)),) = answer.topics
     ((producer, epoch, coordinator_epoch),) = (
         (each[0], each[1], each[4]) for each in producers if each[5] == given.start_offset
     )
     topics = [(given.topic, [given.partition])]
     marker = (producer, epoch, False, topics, max(coordinator_epoch, 0))
-    answer = await cluster.ask(leader, Request("WriteTxnMarkers", WRITE_MARKERS, [marker]))
+    answer = await cluster.request(leader, KafkaRequest("WriteTxnMarkers", WRITE_MARKERS, [marker]))
     ((_, ((_, ((_, code),)),)),) = answer.markers
     assert code == 0, code
 
 
-def _read_configs(servers: str, arguments: list[str]) -> Request:
+def _read_configs(servers: str, arguments: list[str]) -> KafkaRequest:
     parser = _parser()
     parser.add_argument("--alter", action="store_true", required=True)
     parser.add_argument("--entity-type", choices=_KINDS, required=True)
@@ -98,10 +98,10 @@ def _read_configs(servers: str, arguments: list[str]) -> Request:
     assert given.entity_default != bool(given.entity_name)
     name, _, value = given.add_config.partition("=")
     resource = (_KINDS[given.entity_type], given.entity_name or "", [(name, _SET, value)])
-    return Request("IncrementalAlterConfigs", ALTER_CONFIGS, [resource], False)
+    return KafkaRequest("IncrementalAlterConfigs", ALTER_CONFIGS, [resource], False)
 
 
-def _read_acls(servers: str, arguments: list[str]) -> Request:
+def _read_acls(servers: str, arguments: list[str]) -> KafkaRequest:
     parser = _parser()
     parser.add_argument("--add", action="store_true", required=True)
     parser.add_argument("--allow-principal", required=True)
@@ -121,7 +121,7 @@ def _read_acls(servers: str, arguments: list[str]) -> Request:
         (kind, name, pattern, given.allow_principal, "*", _OPERATIONS[each], _ALLOW)
         for each in given.operation
     ]
-    return Request("CreateAcls", CREATE_ACLS, creations)
+    return KafkaRequest("CreateAcls", CREATE_ACLS, creations)
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -15,15 +15,24 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from syncpoint.coordinator.engine.engine import draw_member_id
+from syncpoint.coordinator.engine.engine import generate_member_id
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId, LogId, TransactionId, Xid, id_floor
 from syncpoint.participants.kafka import messages, private
-from syncpoint.participants.kafka.cluster import Cluster, Described, KafkaUnavailable, Producer
+from syncpoint.participants.kafka.cluster import (
+    KafkaCluster,
+    KafkaUnavailable,
+    ProducerIdAndEpoch,
+    TransactionDescription,
+)
 from syncpoint.participants.kafka.embedded import Broker, Brokers
-from syncpoint.participants.kafka.finishing import BranchToken, Finisher, Written
-from syncpoint.participants.kafka.location import Location
-from syncpoint.participants.kafka.messages import Code
+from syncpoint.participants.kafka.finishing import (
+    KafkaBranchCompleter,
+    KafkaBranchToken,
+    WrittenRange,
+)
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.messages import KafkaErrorCode
 from syncpoint.participants.kafka.replies import FENCE_TIMEOUT_MS
 from tests.support.pausing import stands_still
 
@@ -44,14 +53,14 @@ def new_log() -> LogId:
 def new_xid(log: LogId) -> Xid:
     drawn = id_floor(time.time_ns() // 1_000_000)
     transaction = TransactionId(drawn[:24] + os.urandom(6).hex())
-    return Xid(log, draw_member_id(), transaction, BranchId(os.urandom(8).hex()))
+    return Xid(log, generate_member_id(), transaction, BranchId(os.urandom(8).hex()))
 
 
 @asynccontextmanager
-async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[Cluster]:
+async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[KafkaCluster]:
     servers = brokers if isinstance(brokers, str) else brokers.bootstrap_servers
     patient = {"request_timeout": PATIENT_SECONDS, **options}
-    cluster = Cluster(NAME, Location.of(NAME, servers, **patient))
+    cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, servers, **patient))
     try:
         await answered(cluster.open)
         await cluster.describe("sp:", PATIENT_SECONDS)  # the first id of all takes a while
@@ -79,8 +88,8 @@ async def pause(brokers: Brokers | Broker) -> None:
 
 async def must_fail(servers: str, seconds: float = 10, **options: Any) -> TransactionError:
     """What opening raises: within its time, with a fix, without secrets, and nothing is left."""
-    location = Location.of(NAME, servers, request_timeout=seconds, **options)
-    cluster = Cluster(NAME, location)
+    location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=seconds, **options)
+    cluster = KafkaCluster(NAME, location)
     began = time.monotonic()
     try:
         with pytest.raises((KafkaUnavailable, ConfigurationError)) as caught:
@@ -99,15 +108,15 @@ async def must_fail(servers: str, seconds: float = 10, **options: Any) -> Transa
 class Place:
     """One cluster, one topic, and what is done to ids there."""
 
-    def __init__(self, cluster: Cluster, topic: str, log: LogId | None = None) -> None:
+    def __init__(self, cluster: KafkaCluster, topic: str, log: LogId | None = None) -> None:
         self.cluster = cluster
-        self.finisher = Finisher(NAME, cluster)
+        self.finisher = KafkaBranchCompleter(NAME, cluster)
         self.topic = topic
         self.log = log or new_log()
 
     async def begun(
         self, timeout_ms: int = FOR_EVER_MS, xid: Xid | None = None
-    ) -> tuple[Xid, Producer]:
+    ) -> tuple[Xid, ProducerIdAndEpoch]:
         """An id with a producer that has written nothing."""
         xid = xid or new_xid(self.log)
         return xid, await self.cluster.init_producer_id(str(xid), timeout_ms)
@@ -124,20 +133,25 @@ class Place:
         assert await self.add(xid, producer, partition) == 0
         values = values or (xid.branch.encode(),)
         first = await self.write(xid, producer, *values, partition=partition)
-        written = (Written(self.topic, partition, first, len(values)),)
-        token = BranchToken(producer.producer_id, producer.epoch, written)
+        written = (WrittenRange(self.topic, partition, first, len(values)),)
+        token = KafkaBranchToken(producer.producer_id, producer.epoch, written)
         return Branch(xid, NAME, token.encode())
 
-    async def add(self, xid: Xid, producer: Producer, partition: int = 0) -> int:
+    async def add(self, xid: Xid, producer: ProducerIdAndEpoch, partition: int = 0) -> int:
         """The code of AddPartitionsToTxn."""
         request = messages.add_partitions(
             str(xid), producer.producer_id, producer.epoch, {self.topic: [partition]}
         )
-        answer = await self.cluster.ask_coordinator(str(xid), request)
-        return messages.codes_of(answer)[0]
+        answer = await self.cluster.request_coordinator(str(xid), request)
+        return messages.error_codes(answer)[0]
 
     async def write(
-        self, xid: Xid, producer: Producer, *values: bytes, sequence: int = 0, partition: int = 0
+        self,
+        xid: Xid,
+        producer: ProducerIdAndEpoch,
+        *values: bytes,
+        sequence: int = 0,
+        partition: int = 0,
     ) -> int:
         """Produce one batch; the offset of its first record."""
         builder = private.DefaultRecordBatchBuilder(
@@ -148,12 +162,12 @@ class Place:
         batch = {self.topic: [(partition, bytes(builder.build()))]}
         async with asyncio.timeout(PATIENT_SECONDS):
             while True:
-                await self.cluster.partitions_of(self.topic)
+                await self.cluster.get_partitions(self.topic)
                 leader = self.cluster.leader(self.topic, partition)
                 assert leader is not None
-                answer = await self.cluster.ask(leader, messages.produce(str(xid), batch, 5000))
+                answer = await self.cluster.request(leader, messages.produce(str(xid), batch, 5000))
                 ((_, ((_, code, offset, *_),)),) = answer.topics
-                if code != Code.NOT_LEADER_OR_FOLLOWER:  # as of a topic that is quite new
+                if code != KafkaErrorCode.NOT_LEADER_OR_FOLLOWER:  # as of a topic that is quite new
                     break
                 await self.cluster.refresh()
         assert code == 0, code
@@ -166,8 +180,8 @@ class Place:
         if version == 0:
             request = messages.end_transaction(*who[:3], commit=commit)
         else:
-            request = messages.end_and_go_on(*who[:3], commit=commit)
-        code: int = (await self.cluster.ask_coordinator(str(branch.xid), request)).error_code
+            request = messages.end_transaction_v5(*who[:3], commit=commit)
+        code: int = (await self.cluster.request_coordinator(str(branch.xid), request)).error_code
         return code
 
     async def state(self, branch: Branch) -> str | None:
@@ -175,7 +189,7 @@ class Place:
         found = await self.cluster.describe(str(branch.xid))
         return None if found is None else found.state
 
-    async def settled(self, branch: Branch) -> Described | None:
+    async def settled(self, branch: Branch) -> TransactionDescription | None:
         """What the coordinator says of it when markers are in the partitions."""
         async with asyncio.timeout(PATIENT_SECONDS):
             while True:
@@ -184,19 +198,19 @@ class Place:
                     return found
                 await asyncio.sleep(0.005)
 
-    async def strange_producer(self, branch: Branch) -> Producer:
+    async def strange_producer(self, branch: Branch) -> ProducerIdAndEpoch:
         """A stranger begins a producer with the branch's id."""
         return await self.cluster.init_producer_id(str(branch.xid), A_STRANGERS_MS)
 
 
 def pair_of(branch: Branch) -> tuple[int, int]:
-    token = BranchToken.decode(branch.token)
+    token = KafkaBranchToken.decode(branch.token)
     assert token is not None
     return token.producer_id, token.epoch
 
 
-def producer_of(branch: Branch) -> Producer:
-    return Producer(*pair_of(branch))
+def producer_of(branch: Branch) -> ProducerIdAndEpoch:
+    return ProducerIdAndEpoch(*pair_of(branch))
 
 
 async def open_(place: Place) -> Branch:
@@ -242,7 +256,7 @@ async def strangers_own_committed(place: Place) -> Branch:
     branch = await place.written()
     stranger = await place.strange_producer(branch)
     assert await place.add(branch.xid, stranger) == 0
-    token = BranchToken(stranger.producer_id, stranger.epoch).encode()
+    token = KafkaBranchToken(stranger.producer_id, stranger.epoch).encode()
     assert await place.end(msgspec.structs.replace(branch, token=token), commit=True) == 0
     await place.settled(branch)
     return branch
@@ -261,7 +275,7 @@ async def fenced_after_abort(place: Place) -> Branch:
 
 
 async def never_seen(place: Place) -> Branch:
-    token = BranchToken(1, 0, (Written(place.topic, 0, 0, 1),))
+    token = KafkaBranchToken(1, 0, (WrittenRange(place.topic, 0, 0, 1),))
     return Branch(new_xid(place.log), NAME, token.encode())
 
 
@@ -269,9 +283,11 @@ async def of_another_producer(place: Place) -> Branch:
     """The id has committed, but under another producer id than the vote told."""
     branch = await ended(commit=True)(place)
     producer_id, epoch = pair_of(branch)
-    return msgspec.structs.replace(branch, token=BranchToken(producer_id + 100_000, epoch).encode())
+    return msgspec.structs.replace(
+        branch, token=KafkaBranchToken(producer_id + 100_000, epoch).encode()
+    )
 
 
 async def nothing_added(place: Place) -> Branch:
     xid, producer = await place.begun()
-    return Branch(xid, NAME, BranchToken(producer.producer_id, producer.epoch).encode())
+    return Branch(xid, NAME, KafkaBranchToken(producer.producer_id, producer.epoch).encode())

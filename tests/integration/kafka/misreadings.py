@@ -7,13 +7,18 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.model import FINISHED, Branch, Ending
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome
 from syncpoint.participants.kafka import messages, replies
-from syncpoint.participants.kafka.finishing import BranchToken, Finisher
-from syncpoint.participants.kafka.replies import Described, Fate, Meaning, Producer
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.replies import (
+    EndTxnResult,
+    KafkaTransactionStatus,
+    ProducerIdAndEpoch,
+    TransactionDescription,
+)
 
-READ_END = "syncpoint.participants.kafka.finishing.read_end"
-READ_STATE = "syncpoint.participants.kafka.finishing.read_state"
+READ_END = "syncpoint.participants.kafka.finishing.classify_end_txn"
+READ_STATE = "syncpoint.participants.kafka.finishing.transaction_status"
 
 
 class Misreading(msgspec.Struct, frozen=True):
@@ -24,94 +29,116 @@ class Misreading(msgspec.Struct, frozen=True):
     row: tuple[str, str]
 
 
-def _end_as(meaning: Meaning, code: int) -> Callable[[int], Meaning]:
-    return lambda found: meaning if found == code else replies.read_end(found)
+def _end_as(meaning: EndTxnResult, code: int) -> Callable[[int], EndTxnResult]:
+    return lambda found: meaning if found == code else replies.classify_end_txn(found)
 
 
-def _state_as(fate: Fate, *states: str | None) -> Callable[..., Fate]:
-    def read(described: Described | None, saved: Producer | None) -> Fate:
+def _state_as(
+    fate: KafkaTransactionStatus, *states: str | None
+) -> Callable[..., KafkaTransactionStatus]:
+    def read(
+        described: TransactionDescription | None, saved: ProducerIdAndEpoch | None
+    ) -> KafkaTransactionStatus:
         found = None if described is None else described.state
-        return fate if found in states else replies.read_state(described, saved)
+        return fate if found in states else replies.transaction_status(described, saved)
 
     return read
 
 
-def _epoch_ignored(described: Described | None, saved: Producer | None) -> Fate:
+def _epoch_ignored(
+    described: TransactionDescription | None, saved: ProducerIdAndEpoch | None
+) -> KafkaTransactionStatus:
     if described is not None and saved is not None:
-        saved = Producer(saved.producer_id, described.producer.epoch)
-    return replies.read_state(described, saved)
+        saved = ProducerIdAndEpoch(saved.producer_id, described.producer.epoch)
+    return replies.transaction_status(described, saved)
 
 
-def _producer_id_ignored(described: Described | None, saved: Producer | None) -> Fate:
+def _producer_id_ignored(
+    described: TransactionDescription | None, saved: ProducerIdAndEpoch | None
+) -> KafkaTransactionStatus:
     if described is not None and saved is not None:
-        saved = Producer(described.producer.producer_id, saved.epoch)
-    return replies.read_state(described, saved)
+        saved = ProducerIdAndEpoch(described.producer.producer_id, saved.epoch)
+    return replies.transaction_status(described, saved)
 
 
-_commit, _roll_back = Finisher.commit, Finisher.roll_back
+_commit, _roll_back = KafkaBranchCompleter.commit, KafkaBranchCompleter.rollback
 
 
-async def _begun_before_commit(self: Finisher, branch: Branch, *, recent: bool) -> Ending:
+async def _begun_before_commit(
+    self: KafkaBranchCompleter, branch: Branch, *, recent: bool
+) -> BranchOutcome:
     """As a recovery that starts a producer to commit with it."""
     await self._cluster.init_producer_id(str(branch.xid), 60_000)
     return await _commit(self, branch, recent=recent)
 
 
-async def _aborted_without_a_fence(self: Finisher, branch: Branch) -> Ending:
-    token = BranchToken.decode(branch.token)
+async def _aborted_without_a_fence(self: KafkaBranchCompleter, branch: Branch) -> BranchOutcome:
+    token = KafkaBranchToken.decode(branch.token)
     assert token is not None
     request = messages.end_transaction(
         str(branch.xid), token.producer_id, token.epoch, commit=False
     )
-    await self._cluster.ask_coordinator(str(branch.xid), request)
+    await self._cluster.request_coordinator(str(branch.xid), request)
     return FINISHED
 
 
-async def _no_fence(self: Finisher, *arguments: object) -> None:
+async def _no_fence(self: KafkaBranchCompleter, *arguments: object) -> None:
     """Nothing is sent."""
 
 
 MISREADINGS = {
-    "47 is a success": Misreading(READ_END, _end_as(Meaning.DONE, 47), ("timed out", "commit")),
+    "47 is a success": Misreading(
+        READ_END, _end_as(EndTxnResult.DONE, 47), ("timed out", "commit")
+    ),
     "47 is a success of the last resource": Misreading(
-        READ_END, _end_as(Meaning.DONE, 47), ("timed out", "ask to commit")
+        READ_END, _end_as(EndTxnResult.DONE, 47), ("timed out", "ask to commit")
     ),
     "47 is tried again for ever": Misreading(
-        READ_END, _end_as(Meaning.SOON, 47), ("committed by EndTxn v5", "commit")
+        READ_END, _end_as(EndTxnResult.RETRY, 47), ("committed by EndTxn v5", "commit")
     ),
     "48 to a commit is a success": Misreading(
-        READ_END, _end_as(Meaning.DONE, 48), ("aborted", "commit")
+        READ_END, _end_as(EndTxnResult.DONE, 48), ("aborted", "commit")
     ),
     "48 to an abort is a success": Misreading(
-        READ_END, _end_as(Meaning.DONE, 48), ("committed", "ask to abort")
+        READ_END, _end_as(EndTxnResult.DONE, 48), ("committed", "ask to abort")
     ),
     "49 is a success": Misreading(
-        READ_END, _end_as(Meaning.DONE, 49), ("never seen, or forgotten", "commit")
+        READ_END, _end_as(EndTxnResult.DONE, 49), ("never seen, or forgotten", "commit")
     ),
     "an id that is unknown was committed": Misreading(
-        READ_STATE, _state_as(Fate.COMMITTED, None), ("never seen, or forgotten", "commit")
+        READ_STATE,
+        _state_as(KafkaTransactionStatus.COMMITTED, None),
+        ("never seen, or forgotten", "commit"),
     ),
     "an id that is unknown was aborted": Misreading(
-        READ_STATE, _state_as(Fate.ABORTED, None), ("never seen, or forgotten", "ask to commit")
+        READ_STATE,
+        _state_as(KafkaTransactionStatus.ABORTED, None),
+        ("never seen, or forgotten", "ask to commit"),
     ),
     "Empty is aborted": Misreading(
-        READ_STATE, _state_as(Fate.ABORTED, "Empty"), ("a stranger began a producer", "commit")
+        READ_STATE,
+        _state_as(KafkaTransactionStatus.ABORTED, "Empty"),
+        ("a stranger began a producer", "commit"),
     ),
     "Empty is aborted, also for the last resource": Misreading(
         READ_STATE,
-        _state_as(Fate.FENCED, "Empty"),
+        _state_as(KafkaTransactionStatus.FENCED, "Empty"),
         ("a stranger began a producer", "ask to commit"),
     ),
     "our own fence is a stranger's producer": Misreading(
         READ_STATE,
-        _state_as(Fate.UNKNOWN, "Empty"),
+        _state_as(KafkaTransactionStatus.UNKNOWN, "Empty"),
         ("fenced by us while it was open", "ask to commit"),
     ),
     "CompleteAbort is committed": Misreading(
-        READ_STATE, _state_as(Fate.COMMITTED, "CompleteAbort"), ("aborted", "commit")
+        READ_STATE,
+        _state_as(KafkaTransactionStatus.COMMITTED, "CompleteAbort"),
+        ("aborted", "commit"),
     ),
     "CompleteCommit is aborted": Misreading(
-        READ_STATE, _state_as(Fate.ABORTED, "CompleteCommit"), ("committed", "roll back")
+        READ_STATE,
+        _state_as(KafkaTransactionStatus.ABORTED, "CompleteCommit"),
+        ("committed", "roll back"),
     ),
     "the epoch is not compared": Misreading(
         READ_STATE, _epoch_ignored, ("a stranger's own commit", "commit")
@@ -120,17 +147,17 @@ MISREADINGS = {
         READ_STATE, _producer_id_ignored, ("another producer's commit", "commit")
     ),
     "InitProducerId on a branch that may commit": Misreading(
-        "syncpoint.participants.kafka.finishing.Finisher.commit",
+        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter.commit",
         _begun_before_commit,
         ("open", "commit"),
     ),
     "an abort is not followed by a fence": Misreading(
-        "syncpoint.participants.kafka.finishing.Finisher._fence",
+        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter._fence",
         _no_fence,
         ("open", "ask to abort"),
     ),
     "a rollback is EndTxn alone": Misreading(
-        "syncpoint.participants.kafka.finishing.Finisher.roll_back",
+        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter.roll_back",
         _aborted_without_a_fence,
         ("open", "roll back"),
     ),

@@ -8,15 +8,15 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.model import Branch, EndingKind, Verdict
-from syncpoint.participants.kafka.finishing import BranchToken
+from syncpoint.coordinator.model import Branch, BranchOutcomeKind, Verdict
+from syncpoint.participants.kafka.finishing import KafkaBranchToken
 from tests.integration.kafka import ids
 from tests.integration.kafka.ids import Place, ended, producer_of
 
-FINISHED = EndingKind.FINISHED
-HEURISTIC_COMMIT = EndingKind.HEURISTIC_COMMIT
-HEURISTIC_ROLLBACK = EndingKind.HEURISTIC_ROLLBACK
-HAZARD = EndingKind.HEURISTIC_HAZARD
+FINISHED = BranchOutcomeKind.FINISHED
+HEURISTIC_COMMIT = BranchOutcomeKind.HEURISTIC_COMMIT
+HEURISTIC_ROLLBACK = BranchOutcomeKind.HEURISTIC_ROLLBACK
+HAZARD = BranchOutcomeKind.HEURISTIC_HAZARD
 CANNOT_TELL = None
 
 
@@ -27,8 +27,8 @@ class Row(msgspec.Struct, frozen=True):
     make: Callable[[Place], Awaitable[Branch]]
     state: tuple[str, int] | None
     codes: tuple[int, int]
-    commit: EndingKind
-    roll_back: EndingKind
+    commit: BranchOutcomeKind
+    roll_back: BranchOutcomeKind
     ask: tuple[Verdict | None, Verdict | None]
 
 
@@ -116,7 +116,7 @@ async def check(place: Place, name: str, action: str) -> None:
                 _check_evidence(branch, ending.kind, ending.evidence)
         case "roll back":
             for _ in range(2):
-                ending = await place.finisher.roll_back(branch)
+                ending = await place.finisher.rollback(branch)
                 assert ending.kind is row.roll_back, ending
                 _check_evidence(branch, ending.kind, ending.evidence)
             if row.roll_back is FINISHED and row.state is not None:
@@ -136,10 +136,10 @@ async def _check_state(place: Place, branch: Branch, row: Row) -> None:
         assert (found.state, raised) == row.state
 
 
-def _check_evidence(branch: Branch, kind: EndingKind, evidence: str) -> None:
+def _check_evidence(branch: Branch, kind: BranchOutcomeKind, evidence: str) -> None:
     assert bool(evidence) is (kind is not FINISHED)
     if evidence:
-        token = BranchToken.decode(branch.token)
+        token = KafkaBranchToken.decode(branch.token)
         assert token is not None and str(branch.xid) in evidence
         assert f"producer id {token.producer_id}, epoch {token.epoch}" in evidence
 
@@ -150,11 +150,11 @@ async def _check_answers(
     """Once it has answered, every later answer is the same, whatever is asked for."""
     if expected is CANNOT_TELL:
         with pytest.raises(ConfigurationError, match="cannot be told any more") as caught:
-            await place.finisher.ask(branch, commit=commit)
+            await place.finisher.resolve_last_resource(branch, commit=commit)
         assert str(branch.xid) in str(caught.value)
         return
     for each in (commit, not commit, commit):
-        assert await place.finisher.ask(branch, commit=each) is expected
+        assert await place.finisher.resolve_last_resource(branch, commit=each) is expected
     if expected is Verdict.ABORT:
         await _check_fenced(place, branch)
 

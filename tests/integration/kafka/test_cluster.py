@@ -13,12 +13,12 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import Cluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.connections import CONNECTIONS_MAX
+from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
+from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.forms import message
+from syncpoint.participants.kafka.forms import define_message
 from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import (
     LATE_SECONDS_MAX,
     PATIENT_SECONDS,
@@ -37,14 +37,14 @@ SASL = {
 
 
 @pytest.fixture
-async def cluster(broker: Brokers) -> AsyncIterator[Cluster]:
+async def cluster(broker: Brokers) -> AsyncIterator[KafkaCluster]:
     async with connected(broker) as cluster:
         yield cluster
 
 
-async def test_one_cluster_has_one_identity_and_tells_its_versions(cluster: Cluster) -> None:
+async def test_one_cluster_has_one_identity_and_tells_its_versions(cluster: KafkaCluster) -> None:
     assert cluster.identity.startswith("kafka:") and len(cluster.identity) > 20
-    least, most = (await cluster.advertised())[LIST_TRANSACTIONS_KEY]
+    least, most = (await cluster.api_versions())[LIST_TRANSACTIONS_KEY]
     assert least == 0 and most >= 2
 
 
@@ -60,26 +60,26 @@ async def test_closing_leaves_nothing(broker: Brokers) -> None:
     assert not caught.value.sent
 
 
-async def test_many_requests_share_few_connections(cluster: Cluster) -> None:
+async def test_many_requests_share_few_connections(cluster: KafkaCluster) -> None:
     before = _sockets()
     ids = [f"sp:{number}" for number in range(200)]
     producers = await asyncio.gather(*(cluster.init_producer_id(each, 60_000) for each in ids))
     assert len({producer.producer_id for producer in producers}) == len(ids)
-    assert _sockets() - before <= CONNECTIONS_MAX
+    assert _sockets() - before <= MAX_CONNECTIONS
 
 
-async def test_requests_go_where_the_fewest_wait(cluster: Cluster, broker: Brokers) -> None:
+async def test_requests_go_where_the_fewest_wait(cluster: KafkaCluster, broker: Brokers) -> None:
     address = ("127.0.0.1", broker[0].port)
     used = []
-    for _ in range(3 * CONNECTIONS_MAX):
-        connection = await cluster._connections._connection(address)
-        connection.waiting += 1  # as with a request that is not answered for long
+    for _ in range(3 * MAX_CONNECTIONS):
+        connection = await cluster._connections._acquire(address)
+        connection.in_flight += 1  # as with a request that is not answered for long
         used.append(connection)
     assert {used.count(each) for each in used} == {3}
-    assert len(set(used)) == CONNECTIONS_MAX
+    assert len(set(used)) == MAX_CONNECTIONS
 
 
-async def test_a_cancelled_request_harms_nobody(cluster: Cluster) -> None:
+async def test_a_cancelled_request_harms_nobody(cluster: KafkaCluster) -> None:
     others = [asyncio.create_task(cluster.describe(f"sp:other:{number}")) for number in range(10)]
     victims = [asyncio.create_task(cluster.describe(f"sp:victim:{n}")) for n in range(10)]
     await asyncio.sleep(0)
@@ -100,7 +100,7 @@ async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
         try:
             began = time.monotonic()
             results = await asyncio.gather(
-                cluster.ask(1, messages.metadata([], create=False)),
+                cluster.request(1, messages.metadata([], create=False)),
                 cluster.refresh(),
                 cluster.describe("sp:waits"),
                 cluster.init_producer_id("sp:waits", 60_000),
@@ -131,26 +131,28 @@ async def test_what_would_be_done_twice_is_not_asked_twice(broker: Brokers) -> N
         assert found is not None and found.producer.epoch - first.epoch in (0, 1)
 
 
-async def test_a_request_that_the_broker_does_not_know(cluster: Cluster) -> None:
-    request = Request("OfTomorrow", message(4711, 0, {}, {}))
+async def test_a_request_that_the_broker_does_not_know(cluster: KafkaCluster) -> None:
+    request = KafkaRequest("OfTomorrow", define_message(4711, 0, {}, {}))
     with pytest.raises(ConfigurationError, match=r"OfTomorrow v0: Kafka 3\.0 or newer is needed"):
-        await cluster.ask(1, request)
+        await cluster.request(1, request)
     with pytest.raises(KafkaUnavailable, match="broker 4711 is not known"):
-        await cluster.ask(4711, request)
+        await cluster.request(4711, request)
 
 
-async def test_a_topic_that_is_missing_and_then_made(cluster: Cluster, broker: Brokers) -> None:
+async def test_a_topic_that_is_missing_and_then_made(
+    cluster: KafkaCluster, broker: Brokers
+) -> None:
     name = f"late-{time.monotonic_ns()}"
     began = time.monotonic()
     with pytest.raises(RequestRefused, match=f"topic '{name}'.*Fix: create it first") as caught:
-        await cluster.partitions_of(name)
+        await cluster.get_partitions(name)
     assert caught.value.name == "UNKNOWN_TOPIC_OR_PARTITION"
     assert time.monotonic() - began < LATE_SECONDS_MAX
     await asyncio.to_thread(broker.create_topic, name, 3)
-    assert list(await cluster.partitions_of(name)) == [0, 1, 2]
+    assert list(await cluster.get_partitions(name)) == [0, 1, 2]
     assert cluster.leader(name, 2) == 1 and cluster.leader(name, 3) is None
     with pytest.raises(RequestRefused, match="INVALID_TOPIC_EXCEPTION"):
-        await cluster.partitions_of("no/such/name")
+        await cluster.get_partitions("no/such/name")
 
 
 # Brokers that cannot be had.

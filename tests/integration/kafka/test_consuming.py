@@ -25,8 +25,8 @@ from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.group_offsets import stable_offsets
-from syncpoint.participants.kafka.refusals import NoMember
+from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.refusals import GroupMembershipLost
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.kafka import new_topic, read_committed
@@ -206,7 +206,7 @@ async def test_who_comes_next_waits_for_an_offset_that_is_in_doubt(
         async with running(billing.consumer(topic), enter):
             cluster = await events.cluster()
             with pytest.raises(Exception, match="not settled"):
-                await stable_offsets(cluster, billing.group, [TopicPartition(topic, 0)])
+                await fetch_stable_offsets(cluster, billing.group, [TopicPartition(topic, 0)])
             await until(lambda: caplog.text.count("not settled") >= 3)
             assert handled == []
             assert await events.commit(branch) == FINISHED
@@ -229,7 +229,7 @@ async def test_the_offset_of_a_member_that_is_none_any_more_is_refused(
 
     async with running(consumer, enter):
         await until_entered(billing, lambda found: len(found) >= 2)
-    with pytest.raises(NoMember, match="no member of its group"):
+    with pytest.raises(GroupMembershipLost, match="no member of its group"):
         async with billing.coordinator.transaction(timeout=20):
             await billing.ledger.connection()
             await billing.events.send_offsets({TopicPartition(topic, 0): 9}, seen[0])

@@ -13,7 +13,7 @@ from importlib.metadata import requires, version
 from syncpoint.participants.kafka import messages, private
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.wire import framed
+from syncpoint.participants.kafka.wire import frame_request
 from tests.integration.kafka.ids import PATIENT_SECONDS
 
 PLAIN = {"security_protocol": "PLAINTEXT"}
@@ -30,7 +30,7 @@ def test_the_version_is_pinned_to_those_that_were_read() -> None:
 
 
 def test_a_connection_takes_the_options_that_it_is_given() -> None:
-    taken = inspect.signature(private.Connection).parameters
+    taken = inspect.signature(private.SessionTrackingConnection).parameters
     for option in (
         "client_id", "request_timeout_ms", "max_idle_ms", "security_protocol", "ssl_context",
         "sasl_mechanism", "sasl_plain_username", "sasl_plain_password",
@@ -86,7 +86,7 @@ async def test_a_connection_can_be_taken_over_and_is_closed_as_before(broker: Br
     transport, before = private.take_over(connection, arrives)
     assert transport.get_protocol() is arrives
     request = messages.metadata([], create=False)
-    transport.write(framed(request.form, 4711, request.content))
+    transport.write(frame_request(request.codec, 4711, request.content))
     async with asyncio.timeout(PATIENT_SECONDS):
         assert (await arrives.first)[4:8] == (4711).to_bytes(4)
     closed = private.hang_up(connection)

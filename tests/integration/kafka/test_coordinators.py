@@ -16,18 +16,18 @@ import pytest
 from aiokafka import TopicPartition as AIOPartition
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.model import FINISHED, Branch, EndingKind, Verdict, Xid
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcomeKind, Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.kafka import messages
 from syncpoint.participants.kafka.bootstrap import CREATE_TOPICS
 from syncpoint.participants.kafka.cluster import KafkaUnavailable
 from syncpoint.participants.kafka.embedded import Broker, Brokers
-from syncpoint.participants.kafka.finishing import BranchToken, Finisher
-from syncpoint.participants.kafka.group_offsets import stable_offsets
-from syncpoint.participants.kafka.location import Location, Mode
-from syncpoint.participants.kafka.messages import Code, Request
-from syncpoint.participants.kafka.operating.check import inspect
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.messages import KafkaErrorCode, KafkaRequest
+from syncpoint.participants.kafka.operating.check import check_cluster
 from tests.integration.kafka.commands import type_commands
 from tests.integration.kafka.ids import (
     NAME,
@@ -73,13 +73,13 @@ async def coordinator_of(place: Place, branch: Branch) -> int:
 
 
 async def _coordinator_of(place: Place, name: str) -> int:
-    request = messages.find_coordinator(name, of_group=False)
+    request = messages.find_coordinator(name, is_group=False)
     async with asyncio.timeout(SURVIVES_SECONDS):
         while True:
-            (answer, *_) = await place.cluster.ask_every_broker(lambda: request)
+            (answer, *_) = await place.cluster.request_all_brokers(lambda: request)
             if not answer.error_code:
                 return int(answer.coordinator_id)
-            assert answer.error_code in messages.COORDINATOR_MOVES
+            assert answer.error_code in messages.COORDINATOR_ERRORS
 
 
 async def test_the_coordinator_of_a_fresh_id_is_known_beforehand(place: Place) -> None:
@@ -107,8 +107,8 @@ async def test_a_broker_that_is_not_the_coordinator_says_so(place: Place) -> Non
     coordinator = await coordinator_of(place, branch)
     other = coordinator % BROKERS + 1
     request = messages.end_transaction(str(branch.xid), *pair_of(branch), commit=True)
-    answer = await place.cluster.ask(other, request)
-    assert answer.error_code == Code.NOT_COORDINATOR
+    answer = await place.cluster.request(other, request)
+    assert answer.error_code == KafkaErrorCode.NOT_COORDINATOR
     for place_of_id in place.cluster._coordinators:
         place.cluster._coordinators[place_of_id] = other  # what is remembered may be old
     assert await place.finisher.commit(branch, recent=True) == FINISHED
@@ -121,7 +121,7 @@ async def test_the_list_is_that_of_all_brokers(place: Place) -> None:
     found = await place.finisher.recover(place.log)
     assert {branch.xid for branch in found} == {branch.xid for branch in branches}
     for branch in branches:
-        assert await place.finisher.roll_back(branch) == FINISHED
+        assert await place.finisher.rollback(branch) == FINISHED
 
 
 async def test_nothing_is_ended_while_a_partition_has_no_leader(
@@ -130,7 +130,8 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
     """A broker with the only replica is down: the end waits for it, and readers get everything.
 
     Kafka 4 would forget the marker and call it committed; readers would wait for ever
-    (KAFKA-20734). When that part fails Kafka is mended, and `Finisher` need not look for leaders.
+    (KAFKA-20734). When that part fails Kafka is mended, and `KafkaBranchCompleter` need not look
+    for leaders.
     """
     kept, dropped = await _written_where_another_leads(place, 2, b"kept", b"dropped")
     leader = place.cluster.leader(place.topic, 0)
@@ -141,13 +142,13 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
     await asyncio.to_thread(three[leader - 1].kill)
     await _until_leaderless(place)
     async with connected(three, request_timeout=SURVIVES_SECONDS) as cluster:
-        stranger = Finisher(NAME, cluster)
+        stranger = KafkaBranchCompleter(NAME, cluster)
         for ending in (
             stranger.commit(kept, recent=False),
             stranger.commit(kept, recent=True),
-            stranger.ask(kept, commit=True),
-            stranger.ask(kept, commit=False),
-            stranger.roll_back(dropped),
+            stranger.resolve_last_resource(kept, commit=True),
+            stranger.resolve_last_resource(kept, commit=False),
+            stranger.rollback(dropped),
         ):
             with pytest.raises(KafkaUnavailable, match=f"{place.topic}/0 has no leader"):
                 await ending
@@ -162,10 +163,10 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
         await asyncio.to_thread(three.start)
         await _until_led(place, leader)
         assert await stranger.commit(kept, recent=False) == FINISHED
-        assert await stranger.roll_back(dropped) == FINISHED
+        assert await stranger.rollback(dropped) == FINISHED
         assert await stranger.commit(moved, recent=False) == FINISHED
         where = AIOPartition(place.topic, 0)
-        assert await answered(lambda: stable_offsets(cluster, group, [where])) == {where: 7}
+        assert await answered(lambda: fetch_stable_offsets(cluster, group, [where])) == {where: 7}
     records = await read_committed(three.bootstrap_servers, place.topic)
     assert [record.value for record in records] == [b"kept"]
     await _readers_wait_until_check_is_obeyed(three[0].address, by_hand.topic, lost)
@@ -183,8 +184,8 @@ async def _readers_wait_until_check_is_obeyed(servers: str, topic: str, branch: 
 
 
 async def _lost_markers(servers: str) -> list[Finding]:
-    location = Location.of(NAME, servers, request_timeout=SURVIVES_SECONDS)
-    found = await inspect(NAME, location, Mode.PREPARED, None, Settings())
+    location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=SURVIVES_SECONDS)
+    found = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
     return [each for each in found if each.subject == "lost markers"]
 
 
@@ -196,10 +197,10 @@ async def test_a_leader_that_is_killed_is_replaced_by_another(
     async with store.coordinator:
         async with store.coordinator.transaction(timeout=SURVIVES_SECONDS):
             await store.sell("before")
-            opened = store.events._open
+            opened = store.events._manager
             assert opened is not None
-            (work,) = opened.by_branch.values()
-            await until(lambda: work.publisher.may_be_open)  # it has its producer id
+            (work,) = opened.open_branches.values()
+            await until(lambda: work.producer.may_be_open)  # it has its producer id
             leader = opened.cluster.leader(topic, 0)
             assert leader is not None
             await asyncio.to_thread(three[leader - 1].kill)
@@ -210,7 +211,8 @@ async def test_a_leader_that_is_killed_is_replaced_by_another(
 
 
 @pytest.mark.parametrize(
-    ("mode", "point"), [(Mode.PREPARED, "decide:after"), (Mode.LAST_RESOURCE, "ask:before")]
+    ("mode", "point"),
+    [(KafkaMode.PREPARED, "decide:after"), (KafkaMode.LAST_RESOURCE, "ask:before")],
 )
 async def test_another_coordinator_takes_over_and_all_is_committed(
     three: Brokers,
@@ -218,7 +220,7 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
     database: str,
     second_database: str,
     request: pytest.FixtureRequest,
-    mode: Mode,
+    mode: KafkaMode,
     point: str,
 ) -> None:
     """It is killed between the votes and the end, and stays dead; all that it had is ended."""
@@ -253,8 +255,8 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
         assert await store.sold() == [{"one"}] * 3
         assert store.nothing_is_prepared()
     assert await place.finisher.commit(kept, recent=False) == FINISHED
-    assert await place.finisher.roll_back(dropped) == FINISHED
-    assert await place.finisher.ask(asked, commit=True) is Verdict.COMMIT
+    assert await place.finisher.rollback(dropped) == FINISHED
+    assert await place.finisher.resolve_last_resource(asked, commit=True) is Verdict.COMMIT
     records = await read_committed(three.bootstrap_servers, place.topic)
     assert [record.value for record in records] == [b"kept", b"asked"]
 
@@ -280,7 +282,7 @@ class Patient:
     An answer that tells to wait for the markers is one, and is raised.
     """
 
-    def __init__(self, asked: Place | Finisher) -> None:
+    def __init__(self, asked: Place | KafkaBranchCompleter) -> None:
         self._asked = asked
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
@@ -308,10 +310,10 @@ async def test_ends_that_are_written_but_not_carried_out(
         assert await finisher.commit(committed, recent=True) == FINISHED
         assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first answer was lost
         with pytest.raises(KafkaUnavailable):
-            await asked.finisher.roll_back(fenced)
+            await asked.finisher.rollback(fenced)
         while await ids.state(fenced) == "Ongoing":  # the request was lost, not its answer
             with suppress(KafkaUnavailable):
-                await asked.finisher.roll_back(fenced)
+                await asked.finisher.rollback(fenced)
         each = (committed, aborted, fenced)
         assert [await ids.state(branch) for branch in each] == [
             "PrepareCommit", "PrepareAbort", "PrepareAbort"
@@ -320,12 +322,12 @@ async def test_ends_that_are_written_but_not_carried_out(
         assert [await ids.end(branch, commit=False) for branch in each] == [51, 51, 47]
 
         assert await finisher.commit(committed, recent=True) == FINISHED
-        assert (await finisher.roll_back(committed)).kind is EndingKind.HEURISTIC_COMMIT
+        assert (await finisher.roll_back(committed)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
         for commit in (True, False):
             assert await finisher.ask(committed, commit=commit) is Verdict.COMMIT
         for branch in (aborted, fenced):
             ending = await finisher.commit(branch, recent=True)
-            assert ending.kind is EndingKind.HEURISTIC_ROLLBACK
+            assert ending.kind is BranchOutcomeKind.HEURISTIC_ROLLBACK
         # The abort stands, but until the markers are written its producer cannot be fenced.
         for ending_it in (finisher.roll_back(aborted), finisher.ask(aborted, commit=False)):
             with pytest.raises(KafkaUnavailable, match="CONCURRENT_TRANSACTIONS"):
@@ -367,8 +369,8 @@ async def _offset_kept_at(place: Place, node: int) -> tuple[Branch, str]:
     while coordinator != node:
         number += 1
         group = f"{place.topic}-{number}"
-        request = messages.find_coordinator(group, of_group=True)
-        (answer, *_) = await place.cluster.ask_every_broker(lambda: request)  # noqa: B023
+        request = messages.find_coordinator(group, is_group=True)
+        (answer, *_) = await place.cluster.request_all_brokers(lambda: request)  # noqa: B023
         coordinator = answer.coordinator_id
     xid = new_xid(place.log)
     while await _coordinator_of(place, str(xid)) == node:
@@ -376,11 +378,11 @@ async def _offset_kept_at(place: Place, node: int) -> tuple[Branch, str]:
     _, producer = await place.begun(xid=xid)
     who = str(xid), producer.producer_id, producer.epoch
     adding = messages.add_offsets(*who, group)
-    assert (await place.cluster.ask_coordinator(str(xid), adding)).error_code == 0
+    assert (await place.cluster.request_coordinator(str(xid), adding)).error_code == 0
     moving = messages.commit_offsets(*who, {place.topic: [(0, 7, "")]}, group=group)
-    answer = await place.cluster.ask_group_coordinator(group, moving)
-    assert messages.codes_of(answer) == [0]
-    token = BranchToken(producer.producer_id, producer.epoch, groups=(group,))
+    answer = await place.cluster.request_group_coordinator(group, moving)
+    assert messages.error_codes(answer) == [0]
+    token = KafkaBranchToken(producer.producer_id, producer.epoch, groups=(group,))
     return Branch(xid, NAME, token.encode()), group
 
 
@@ -401,12 +403,12 @@ async def _topic_on(place: Place, node: int) -> str:
     """A topic with one replica, on this broker."""
     name = f"{place.topic}-{node}-{time.monotonic_ns()}"
     wanted = [(name, -1, -1, [(0, [node])], [])]
-    request = Request("CreateTopics", CREATE_TOPICS, wanted, 10_000, False)
-    answers = await place.cluster.ask_every_broker(lambda: request)
+    request = KafkaRequest("CreateTopics", CREATE_TOPICS, wanted, 10_000, False)
+    answers = await place.cluster.request_all_brokers(lambda: request)
     assert any(not code for answer in answers for _, code, *_ in answer.topics)
     async with asyncio.timeout(SURVIVES_SECONDS):
         while True:
-            await place.cluster.partitions_of(name)
+            await place.cluster.get_partitions(name)
             if place.cluster.leader(name, 0) == node:
                 return name
             await place.cluster.refresh()

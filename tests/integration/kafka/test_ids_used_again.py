@@ -11,18 +11,18 @@ from random import Random
 import pytest
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import draw_member_id
-from syncpoint.coordinator.members.base import Beat
-from syncpoint.coordinator.members.files import FileMembers
+from syncpoint.coordinator.engine.engine import generate_member_id
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import Cluster, Producer
+from syncpoint.participants.kafka.cluster import KafkaCluster, ProducerIdAndEpoch
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.features import TRANSACTION_VERSION
-from syncpoint.participants.kafka.finishing import is_used_again
-from syncpoint.participants.kafka.ids import EPOCH_MOST
+from syncpoint.participants.kafka.finishing import is_pooled_id
+from syncpoint.participants.kafka.ids import MAX_EPOCH
 from tests.integration.kafka.ids import PATIENT_SECONDS, connected, new_log
 from tests.support import kafka_ids
 from tests.support.kafka import NewBrokers, new_topic
@@ -85,7 +85,7 @@ async def test_an_id_is_used_again_though_another_process_has_ended_its_branch(
         for note in range(6):
             async with here.coordinator.transaction():
                 await here.sell(str(note))
-            await here.coordinator.engine().write_marks()
+            await here.coordinator.engine().flush_completions()
             for _ in range(2):
                 await here.events.recover()
         prefix = Xid.prefix(here.coordinator.engine().identity.id)
@@ -98,8 +98,8 @@ async def test_while_an_earlier_release_shares_the_log_ids_are_new(
 ) -> None:
     """Its processes end what others leave, and look for branches under their names."""
     log, servers = f"sqlite:///{tmp_path}/log.db", broker.bootstrap_servers
-    earlier = FileMembers(tmp_path / "log.db.members")
-    await earlier.join(draw_member_id(), Beat(1, 1))
+    earlier = FileMembership(tmp_path / "log.db.members")
+    await earlier.join(generate_member_id(), Heartbeat(1, 1))
     found = await sell(servers, topic, log, range(0, 6))
     branches = [name for name in found if Xid.parse(name)]
     assert len(branches) >= 4, "of those that are rolled back some have sent nothing"
@@ -108,7 +108,7 @@ async def test_while_an_earlier_release_shares_the_log_ids_are_new(
     assert len(await sell(servers, topic, log, range(6, 24)) - found) <= 5
 
 
-async def bring(cluster: Cluster, name: str, topic: str, state: str) -> Producer:
+async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> ProducerIdAndEpoch:
     """An id in that state, after two transactions; its producer."""
     producer = await cluster.init_producer_id(name, kafka_ids.FOR_EVER_MS)
     for commit in (True, False, state == "CompleteCommit"):
@@ -116,13 +116,15 @@ async def bring(cluster: Cluster, name: str, topic: str, state: str) -> Producer
             break
         who = name, producer.producer_id, producer.epoch
         adding = messages.add_partitions(*who, {topic: [0]})
-        while messages.codes_of(await cluster.ask_coordinator(name, adding)) != [0]:
+        while messages.error_codes(await cluster.request_coordinator(name, adding)) != [0]:
             await asyncio.sleep(0.005)  # the markers of the last one are on their way
         if state == "Ongoing" and producer.epoch == 2:
             break
-        answer = await cluster.ask_coordinator(name, messages.end_and_go_on(*who, commit=commit))
+        answer = await cluster.request_coordinator(
+            name, messages.end_transaction_v5(*who, commit=commit)
+        )
         assert answer.error_code == 0
-        producer = Producer(answer.producer_id, answer.producer_epoch)
+        producer = ProducerIdAndEpoch(answer.producer_id, answer.producer_epoch)
     while True:
         found = await cluster.describe(name)
         assert found is not None
@@ -146,10 +148,12 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
                 epoch = producer.epoch - behind
                 if epoch < 0:
                     continue
-                asked = messages.end_and_go_on(name, producer.producer_id, epoch, commit=commit)
-                answer = await cluster.ask_coordinator(name, asked)
+                asked = messages.end_transaction_v5(
+                    name, producer.producer_id, epoch, commit=commit
+                )
+                answer = await cluster.request_coordinator(name, asked)
 
-                model = kafka_ids.Broker(Random(0), EPOCH_MOST)
+                model = kafka_ids.Broker(Random(0), MAX_EPOCH)
                 model.ids[name] = kafka_ids.State(producer, state=state)
                 code, following = model.end(name, producer.producer_id, epoch, commit)
                 assert answer.error_code == code, (behind, commit)
@@ -160,11 +164,11 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
                     )
 
 
-async def set_transaction_version(cluster: Cluster, level: int, kind: int) -> None:
+async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) -> None:
     """As `kafka-features.sh` does; returns when brokers know it."""
     updates = [(TRANSACTION_VERSION, level, kind)]
-    request = messages.Request("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
-    (answer,) = await cluster.ask_every_broker(lambda: request)
+    request = messages.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
+    (answer,) = await cluster.request_all_brokers(lambda: request)
     assert not answer.error_code, answer
     async with asyncio.timeout(PATIENT_SECONDS):
         while (await cluster.features()).get(TRANSACTION_VERSION, 0) != level:
@@ -182,7 +186,7 @@ async def test_below_transaction_version_2_every_branch_has_a_new_id(
         await set_transaction_version(cluster, 1, SAFE_DOWNGRADE)
         before = await sell(servers, topic, log, range(0, 6))
         assert sum(Xid.parse(name) is not None for name in before) >= 4
-        assert not any(is_used_again(name, log_of(before)) for name in before)
+        assert not any(is_pooled_id(name, log_of(before)) for name in before)
         found = {
             each.subject: each for each in await Kafka("events", servers).check(None, Settings())
         }
@@ -190,7 +194,7 @@ async def test_below_transaction_version_2_every_branch_has_a_new_id(
         assert "upgrade --feature transaction.version=2" in found["transactional ids"].fix
         await set_transaction_version(cluster, 2, UPGRADE)
         after = await sell(servers, topic, log, range(6, 18)) - before
-        assert 1 <= len(after) <= 5 and all(is_used_again(name, log_of(after)) for name in after)
+        assert 1 <= len(after) <= 5 and all(is_pooled_id(name, log_of(after)) for name in after)
 
 
 def log_of(names: set[str]) -> LogId:

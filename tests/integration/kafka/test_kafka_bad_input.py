@@ -15,7 +15,7 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.kafka.course import OpenBranch
+from syncpoint.participants.kafka.course import ProducerState
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.kafka import new_topic, read_committed
 from tests.support.kafka_sending import Store, values
@@ -150,7 +150,7 @@ async def test_what_the_broker_refuses_votes_no(small: Store) -> None:
 async def test_a_vote_without_a_look_at_the_futures_would_be_found(
     small: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(OpenBranch, "fail", lambda course, failure: course.fail_records(failure))
+    monkeypatch.setattr(ProducerState, "fail", lambda course, failure: course.fail_records(failure))
     await large_among_good(small)
     with pytest.raises(AssertionError, match="a part is visible"):
         await assert_all_or_none(small)

@@ -156,7 +156,7 @@ def test_a_forked_child_is_told_to_open_its_own(store: Store) -> None:
         child = os.fork()
         if child == 0:
             try:
-                store.events._opened()
+                store.events._require_manager()
                 status = 1
             except ConfigurationError as error:
                 status = 0 if "before a fork" in str(error) else 2

@@ -8,74 +8,76 @@ from collections.abc import AsyncIterator
 import pytest
 
 from syncpoint.participants.kafka import messages, private
-from syncpoint.participants.kafka.channel import Channel, ConnectionLost
+from syncpoint.participants.kafka.channel import BrokerConnection, BrokerConnectionLost
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import PATIENT_SECONDS, pause
 
 
 @pytest.fixture
-async def channel(broker: Brokers) -> AsyncIterator[Channel]:
+async def channel(broker: Brokers) -> AsyncIterator[BrokerConnection]:
     security = {"security_protocol": "PLAINTEXT"}
-    channel = Channel(await private.connect("127.0.0.1", broker[0].port, security))
+    channel = BrokerConnection(await private.connect("127.0.0.1", broker[0].port, security))
     yield channel
     async with asyncio.timeout(PATIENT_SECONDS):
-        await channel.hang_up()
+        await channel.abort()
         await asyncio.sleep(0)
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-def ask(channel: Channel, request: Request) -> asyncio.Future[object]:
-    return channel.ask(request, asyncio.get_running_loop().time() + PATIENT_SECONDS)
+def ask(channel: BrokerConnection, request: KafkaRequest) -> asyncio.Future[object]:
+    return channel.send(request, asyncio.get_running_loop().time() + PATIENT_SECONDS)
 
 
 METADATA = messages.metadata([], create=False)
 DESCRIBE = messages.describe_transactions(["sp:x"])
 
 
-async def test_each_request_has_its_own_answer(channel: Channel) -> None:
+async def test_each_request_has_its_own_answer(channel: BrokerConnection) -> None:
     answers = await asyncio.gather(*(ask(channel, each) for each in [METADATA, DESCRIBE] * 5))
     assert [hasattr(answer, "transaction_states") for answer in answers] == [False, True] * 5
 
 
-async def test_a_cancelled_request_leaves_the_connection_usable(channel: Channel) -> None:
+async def test_a_cancelled_request_leaves_the_connection_usable(channel: BrokerConnection) -> None:
     ask(channel, DESCRIBE).cancel()
     assert hasattr(await ask(channel, METADATA), "brokers")
-    assert channel.waiting == 0
+    assert channel.in_flight == 0
 
 
-async def test_hanging_up_fails_what_is_under_way(channel: Channel, broker: Brokers) -> None:
+async def test_hanging_up_fails_what_is_under_way(
+    channel: BrokerConnection, broker: Brokers
+) -> None:
     await pause(broker)
     try:
         asked = ask(channel, METADATA)
-        closed = channel.hang_up()
-        with pytest.raises(ConnectionLost):
+        closed = channel.abort()
+        with pytest.raises(BrokerConnectionLost):
             await asked
         async with asyncio.timeout(PATIENT_SECONDS):
             await closed
     finally:
         broker.resume()
     assert not channel.is_connected
-    with pytest.raises(ConnectionLost):
+    with pytest.raises(BrokerConnectionLost):
         await ask(channel, METADATA)
 
 
-async def test_an_answer_that_is_late(channel: Channel, broker: Brokers) -> None:
+async def test_an_answer_that_is_late(channel: BrokerConnection, broker: Brokers) -> None:
     await pause(broker)
     try:
         with pytest.raises(TimeoutError):
-            await channel.ask(METADATA, asyncio.get_running_loop().time())
+            await channel.send(METADATA, asyncio.get_running_loop().time())
     finally:
         broker.resume()
     assert hasattr(await ask(channel, DESCRIBE), "transaction_states")
 
 
-async def test_what_cannot_be_read_ends_the_connection(channel: Channel) -> None:
+async def test_what_cannot_be_read_ends_the_connection(channel: BrokerConnection) -> None:
     told: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
     asked = ask(channel, METADATA)
-    channel._number += 1  # as if an answer had another number than its request
-    channel._asked[channel._number] = channel._asked.pop(channel._number - 1)
-    with pytest.raises(ConnectionLost):
+    channel._correlation_id += 1  # as if an answer had another number than its request
+    channel._pending[channel._correlation_id] = channel._pending.pop(channel._correlation_id - 1)
+    with pytest.raises(BrokerConnectionLost):
         await asked
     assert told and not channel.is_connected

@@ -22,10 +22,10 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.location import Location, Mode
+from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
 from syncpoint.participants.kafka.operating import check
-from syncpoint.participants.kafka.operating.check import inspect
-from syncpoint.participants.kafka.timeouts import FOR_EVER_MS
+from syncpoint.participants.kafka.operating.check import check_cluster
+from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
 from tests.integration.kafka.commands import type_commands, until
 from tests.integration.kafka.ids import PATIENT_SECONDS
 from tests.support.kafka import NewBrokers, new_topic, read_committed
@@ -65,14 +65,16 @@ def careless() -> Iterator[Brokers]:
 async def look(
     servers: str,
     *,
-    mode: Mode = Mode.PREPARED,
+    mode: KafkaMode = KafkaMode.PREPARED,
     log: LogId | None = LOG,
     settings: Settings | None = None,
     **options: Any,
 ) -> dict[str, Finding]:
     """The findings by their subjects; whatever is not well says what to do."""
-    location = Location.of("events", servers, **{"request_timeout": PATIENT_SECONDS, **options})
-    found = await inspect("events", location, mode, log, settings or Settings())
+    location = KafkaConnectionConfig.from_options(
+        "events", servers, **{"request_timeout": PATIENT_SECONDS, **options}
+    )
+    found = await check_cluster("events", location, mode, log, settings or Settings())
     assert len({each.subject for each in found}) == len(found)
     for each in found:
         assert each.fix or each.level is OK
@@ -130,7 +132,7 @@ async def test_every_wrong_setting_is_named_and_its_fix_mends_it(
     }
     assert found["offsets.retention.minutes"].level is NOTE
     assert "15 min (900000 ms) on broker 1" in found["transaction.max.timeout.ms"].message
-    without = await look(careless.bootstrap_servers, mode=Mode.LAST_RESOURCE)
+    without = await look(careless.bootstrap_servers, mode=KafkaMode.LAST_RESOURCE)
     assert without["transaction.max.timeout.ms"].level is OK
     await asyncio.to_thread(careless.create_topic, "orders")
     found = await look(careless.bootstrap_servers)
@@ -176,7 +178,7 @@ async def test_stock_settings_are_enough_for_one_last_resource(
     with pytest.raises(ConfigurationError) as raised:
         await Kafka("events", servers).open(binding())
     for part in (
-        f"transaction.max.timeout.ms={FOR_EVER_MS}",
+        f"transaction.max.timeout.ms={NO_TIMEOUT_MS}",
         "server.properties",
         "mode='last_resource'",
         "mode='outbox'",
@@ -275,7 +277,7 @@ async def test_users_and_encryption_where_there_are_none(broker: Brokers) -> Non
 async def test_a_broker_that_hangs_is_not_waited_for_for_ever(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(check, "INSPECTION_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(check, "CHECK_TIMEOUT", 0.5)
     broker.pause()
     try:
         found = await look(broker.bootstrap_servers)

@@ -10,15 +10,15 @@ from itertools import chain
 import pytest
 
 from syncpoint import Coordinator, TransactionAborted
-from syncpoint.coordinator.runtime.idle import keep_alive
+from syncpoint.coordinator.runtime.idle import enable_keepalive
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import channel, messages, private
-from syncpoint.participants.kafka.channel import Channel
-from syncpoint.participants.kafka.cluster import Cluster
-from syncpoint.participants.kafka.connections import Connections, KafkaUnavailable
+from syncpoint.participants.kafka.channel import BrokerConnection
+from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.connections import BrokerConnectionPool, KafkaUnavailable
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.location import Location
-from syncpoint.participants.kafka.messages import Request
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, connected
 from tests.support.kafka import read_committed
 from tests.support.kafka_forms import ALTER_CLIENT_QUOTAS
@@ -35,9 +35,9 @@ async def quota(brokers: Brokers, bytes_a_second: float) -> AsyncIterator[None]:
 
     async def set_quota(remove: bool) -> None:
         entry = entity, [("producer_byte_rate", bytes_a_second, remove)]
-        request = Request("AlterClientQuotas", ALTER_CLIENT_QUOTAS, [entry], False)
+        request = KafkaRequest("AlterClientQuotas", ALTER_CLIENT_QUOTAS, [entry], False)
         async with connected(brokers) as administrator:
-            (answer,) = await administrator.ask_every_broker(lambda: request)
+            (answer,) = await administrator.request_all_brokers(lambda: request)
         assert [each.error_code for each in answer.entries] == [0], answer
 
     await set_quota(remove=False)
@@ -47,9 +47,9 @@ async def quota(brokers: Brokers, bytes_a_second: float) -> AsyncIterator[None]:
         await set_quota(remove=True)
 
 
-def silenced(cluster: Cluster) -> list[Channel]:
+def silenced(cluster: KafkaCluster) -> list[BrokerConnection]:
     each = chain.from_iterable(cluster._connections._open.values())
-    return [connection for connection in each if connection.is_silenced]
+    return [connection for connection in each if connection.is_throttled]
 
 
 async def test_a_transaction_ends_while_its_records_are_over_the_quota(
@@ -67,7 +67,7 @@ async def test_a_transaction_ends_while_its_records_are_over_the_quota(
                     await events.send(topic, bytes(SIZE))
                 count += 1
         (connection,) = silenced(cluster)
-        assert connection.silent_seconds > PATIENT_SECONDS
+        assert connection.throttle_seconds > PATIENT_SECONDS
         # More records are not smuggled past the quota, and their sender hears of it.
         with pytest.raises(TransactionAborted, match="producer_byte_rate"):
             async with coordinator.transaction(timeout=0.5):
@@ -97,16 +97,18 @@ async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one that is shut down."""
-    connect = private.Connection.connect
+    connect = private.SessionTrackingConnection.connect
 
-    async def cut(connection: private.Connection) -> None:
+    async def cut(connection: private.SessionTrackingConnection) -> None:
         await connect(connection)
         connection.close()
 
-    monkeypatch.setattr(private.Connection, "connect", cut)
-    connections = Connections(NAME, Location.of(NAME, broker.bootstrap_servers))
+    monkeypatch.setattr(private.SessionTrackingConnection, "connect", cut)
+    connections = BrokerConnectionPool(
+        NAME, KafkaConnectionConfig.from_options(NAME, broker.bootstrap_servers)
+    )
     with pytest.raises(KafkaUnavailable, match="it hung up"):
-        await connections.ask(("127.0.0.1", broker[0].port), METADATA, PATIENT_SECONDS)
+        await connections.request(("127.0.0.1", broker[0].port), METADATA, PATIENT_SECONDS)
     await connections.close()
 
 
@@ -115,7 +117,7 @@ def test_a_connection_that_was_closed_just_now_is_not_probed() -> None:
         def is_closing(self) -> bool:
             return True
 
-    keep_alive(Closed())
+    enable_keepalive(Closed())
 
 
 async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
@@ -123,14 +125,14 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
 ) -> None:
     async with Proxy(broker[0].port) as proxy:
         address = "127.0.0.1", proxy.port
-        location = Location.of(NAME, f"127.0.0.1:{proxy.port}")
-        connections = Connections(NAME, location)
+        location = KafkaConnectionConfig.from_options(NAME, f"127.0.0.1:{proxy.port}")
+        connections = BrokerConnectionPool(NAME, location)
         try:
-            await connections.ask(address, METADATA, PATIENT_SECONDS)
+            await connections.request(address, METADATA, PATIENT_SECONDS)
             (first,) = connections._open[address]
             assert is_probed(first)
             proxy.forget_links()
-            monkeypatch.setattr(channel, "IDLE_SECONDS_MOST", 0.0)
-            await connections.ask(address, METADATA, location.request_timeout)
+            monkeypatch.setattr(channel, "MAX_IDLE_SECONDS", 0.0)
+            await connections.request(address, METADATA, location.request_timeout)
         finally:
             await connections.close()

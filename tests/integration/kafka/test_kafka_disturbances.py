@@ -22,7 +22,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.kafka import KafkaUnavailable
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import Channel
+from syncpoint.participants.kafka.channel import BrokerConnection
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.kafka import new_topic, read_committed, stalled
 from tests.support.kafka_sending import SECONDS_MAX, Store, settled, tell_early, values
@@ -43,16 +43,16 @@ class Losing:
     """Loses the answer to the first request of that name, or the request itself."""
 
     def __init__(self, store: Store, name: str, *, answer: bool) -> None:
-        opened = store.events._open
+        opened = store.events._manager
         assert opened is not None
-        self._ask = opened.cluster.ask
+        self._ask = opened.cluster.request
         self._name = name
         self._answer = answer
         self.count = 0
-        opened.cluster.ask = self  # type: ignore[method-assign, assignment]
+        opened.cluster.request = self  # type: ignore[method-assign, assignment]
         opened.cluster.connection_to = lambda _: None  # type: ignore[method-assign]
 
-    async def __call__(self, node: int, request: messages.Request, *rest: Any) -> Any:
+    async def __call__(self, node: int, request: messages.KafkaRequest, *rest: Any) -> Any:
         if request.name != self._name:
             return await self._ask(node, request, *rest)
         self.count += 1
@@ -91,13 +91,13 @@ async def test_a_commit_whose_connection_fails_is_sent_over_another(
 ) -> None:
     """The first one goes without a task, over whatever connection is there."""
     store = Store(broker.bootstrap_servers, topic, request_timeout=2)
-    used: list[Channel] = []
+    used: list[BrokerConnection] = []
     async with store.coordinator:
-        opened = store.events._open
+        opened = store.events._manager
         assert opened is not None
         connection_to = opened.cluster.connection_to
 
-        def failing(transactional_id: str) -> Channel | None:
+        def failing(transactional_id: str) -> BrokerConnection | None:
             connection = connection_to(transactional_id)
             if connection is not None:
                 transport = connection._transport

@@ -13,10 +13,10 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
-from syncpoint.participants.kafka.cluster import Cluster
+from syncpoint.participants.kafka.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import BranchToken
-from syncpoint.participants.kafka.location import Location
+from syncpoint.participants.kafka.finishing import KafkaBranchToken
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
 from tests.support.kafka import stalled
 
 DEAD = MemberId("d" * 16)
@@ -39,7 +39,7 @@ async def leave(config: Path, servers: str, topic: str, *, delegated: bool) -> X
     await coordinator.open(sweep=False)
     try:
         engine = coordinator.engine()
-        transaction = engine.draw()
+        transaction = engine.generate_id()
         xid = Xid(engine.identity.id, DEAD, transaction, BranchId("b" * 16))
         producer = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=str(xid))
         await producer.start()
@@ -47,12 +47,14 @@ async def leave(config: Path, servers: str, topic: str, *, delegated: bool) -> X
         await producer.send_and_wait(topic, b"in doubt", b"key")
         await producer.stop()
         if delegated:
-            cluster = Cluster("events", Location.of("events", servers))
+            cluster = KafkaCluster("events", KafkaConnectionConfig.from_options("events", servers))
             await cluster.open()
             described = await cluster.describe(str(xid))
             await cluster.close()
             assert described is not None
-            token = BranchToken(described.producer.producer_id, described.producer.epoch).encode()
+            token = KafkaBranchToken(
+                described.producer.producer_id, described.producer.epoch
+            ).encode()
             decision = Decision(Verdict.DELEGATED, (), Branch(xid, "events", token))
             await engine.log.propose(Proposal(transaction, decision))
         return xid

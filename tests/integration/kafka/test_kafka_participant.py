@@ -11,12 +11,12 @@ import pytest
 from aiokafka import AIOKafkaConsumer, OffsetAndMetadata, TopicPartition
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.model import FINISHED, Branch, EndingKind, VoteKind, Xid
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcomeKind, VoteKind, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.kafka.connections import CONNECTIONS_MAX
+from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.offsets import Group
+from syncpoint.participants.kafka.offsets import GroupMembership
 from tests.integration.kafka.ids import pause
 from tests.support.kafka import new_topic, read_committed, stalled
 from tests.support.kafka_sending import SECONDS_MAX, Requests, Store, settled
@@ -135,8 +135,8 @@ async def test_who_only_looks_takes_part_and_ends_without_a_request(store: Store
         requests = Requests()
         requests.watch(store.events)
     assert not {"EndTxn", "AddPartitionsToTxn", "Produce"} & set(requests.names)
-    assert store.events._open is not None
-    assert store.events._open.by_branch == {}
+    assert store.events._manager is not None
+    assert store.events._manager.open_branches == {}
 
 
 async def test_a_transaction_that_sent_nothing_is_aborted_without_a_request(store: Store) -> None:
@@ -155,11 +155,11 @@ async def test_nothing_is_kept_of_what_has_ended(store: Store) -> None:
             async with store.coordinator.transaction(timeout=20):
                 await (await store.events.send(store.topic, b"x"))
                 1 / (number % 2)
-    opened = store.events._open
-    assert opened is not None and (opened.by_branch, opened._prepared_at) == ({}, {})
+    opened = store.events._manager
+    assert opened is not None and (opened.open_branches, opened._prepared_at) == ({}, {})
     gc.collect()
     # A connection remembers the transaction in which it was opened, and is kept.
-    assert len(opened._entries) <= CONNECTIONS_MAX + 2
+    assert len(opened._enlistments) <= MAX_CONNECTIONS + 2
 
 
 async def assert_a_late_commit_touches_no_other_branch(servers: str, topic: str) -> None:
@@ -226,8 +226,8 @@ async def test_a_close_ends_what_is_open_and_keeps_what_is_prepared(
     await events.open(binding(bound.log))
     branch = Branch(prepared.branch.xid, "events", vote.token)
     assert [each.xid for each in await events.recover()] == [branch.xid]
-    assert (await events.commit(branch)).kind is EndingKind.FINISHED
-    assert (await events.rollback(branch)).kind is EndingKind.HEURISTIC_COMMIT
+    assert (await events.commit(branch)).kind is BranchOutcomeKind.FINISHED
+    assert (await events.rollback(branch)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
     await events.close()
     assert len(await read_committed(servers, topic)) == 1
 
@@ -280,7 +280,7 @@ async def test_offsets_of_a_consumer_that_lost_its_partitions_are_refused(store:
         async with store.coordinator.transaction(timeout=20):
             await store.events.send_offsets({where: 1}, first)
         # A process that stands still until others have its partitions still takes itself for this.
-        zombie = Group.of(first)
+        zombie = GroupMembership.from_argument(first)
         async with member():  # it has begun once the group has shared out the partitions anew
             with pytest.raises(TransactionAborted, match="ILLEGAL_GENERATION"):
                 async with store.coordinator.transaction(timeout=20):

@@ -19,12 +19,12 @@ from syncpoint.coordinator.model import FINISHED, Branch, LogId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import Cluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.connections import Connections
+from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
+from syncpoint.participants.kafka.connections import BrokerConnectionPool
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import Finisher
-from syncpoint.participants.kafka.location import Location, Mode
-from syncpoint.participants.kafka.operating.check import inspect
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
+from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.operating.check import check_cluster
 from tests.integration.kafka.commands import type_commands, until
 from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, Place, connected, must_fail
 from tests.support.kafka import read_committed, read_visible
@@ -90,7 +90,7 @@ async def test_sasl_with_a_mechanism_that_the_broker_lacks(secured: Secured) -> 
 
 
 async def test_sasl(secured: Secured) -> None:
-    cluster = Cluster(NAME, Location.of(NAME, secured.sasl, **SASL))
+    cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL))
     try:
         await cluster.open()
         assert cluster.identity.startswith("kafka:")
@@ -100,14 +100,14 @@ async def test_sasl(secured: Secured) -> None:
 
 async def test_a_connection_is_replaced_before_its_session_ends(secured: Secured) -> None:
     """With the first request after that the broker closes it."""
-    location = Location.of(NAME, secured.sasl, **SASL)
+    location = KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL)
     (address,), metadata = location.servers, messages.metadata([], create=False)
-    connections = Connections(NAME, location)
+    connections = BrokerConnectionPool(NAME, location)
     try:
-        await connections.ask(address, metadata, PATIENT_SECONDS)
+        await connections.request(address, metadata, PATIENT_SECONDS)
         (first,) = connections._open[address]
         while first.is_connected:
-            await connections.ask(address, metadata, PATIENT_SECONDS)
+            await connections.request(address, metadata, PATIENT_SECONDS)
             await asyncio.sleep(0.01)
     finally:
         await connections.close()
@@ -115,13 +115,15 @@ async def test_a_connection_is_replaced_before_its_session_ends(secured: Secured
 
 async def test_a_topic_that_the_broker_makes_when_it_is_used(secured: Secured) -> None:
     async with connected(secured.plain) as cluster:
-        assert list(await cluster.partitions_of(f"made-{time.monotonic_ns()}")) == [0]
+        assert list(await cluster.get_partitions(f"made-{time.monotonic_ns()}")) == [0]
 
 
 async def test_a_broker_that_sends_its_clients_elsewhere(secured: Secured) -> None:
     """With the address that other machines are to use, and this one cannot: told by `check`."""
-    location = Location.of(NAME, secured.astray, request_timeout=PATIENT_SECONDS)
-    looked = await inspect(NAME, location, Mode.PREPARED, None, Settings())
+    location = KafkaConnectionConfig.from_options(
+        NAME, secured.astray, request_timeout=PATIENT_SECONDS
+    )
+    looked = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
     found = {each.subject: each for each in looked}
     assert found["connection"].level is Level.OK
     assert [each.subject for each in looked if each.level is Level.MUST_CHANGE] == ["brokers"]
@@ -149,11 +151,13 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
     async with connected(secured.plain) as administrator:
         theirs = Place(administrator, topic)
         branch, other = await theirs.written(b"kept"), await theirs.written(b"dropped")
-        location = Location.of(NAME, secured.sasl, request_timeout=PATIENT_SECONDS, **SASL)
-        cluster = Cluster(NAME, location)
+        location = KafkaConnectionConfig.from_options(
+            NAME, secured.sasl, request_timeout=PATIENT_SECONDS, **SASL
+        )
+        cluster = KafkaCluster(NAME, location)
         await cluster.open()
         try:
-            finisher = Finisher(NAME, cluster)
+            finisher = KafkaBranchCompleter(NAME, cluster)
             ids = "with the prefix 'sp:'"
             with pytest.raises(RequestRefused, match=ids):
                 await finisher.recover(theirs.log)
@@ -168,8 +172,8 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
             assert {each.xid for each in found} == {branch.xid, other.xid}
             for refused in (
                 finisher.commit(branch, recent=False),
-                finisher.roll_back(other),
-                finisher.ask(branch, commit=True),
+                finisher.rollback(other),
+                finisher.resolve_last_resource(branch, commit=True),
             ):
                 with pytest.raises(RequestRefused, match=ids) as caught:
                     await refused
@@ -178,7 +182,7 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
             # Without any right to the topic: whoever recovers needs none.
             ending = await _until_allowed(lambda: finisher.commit(branch, recent=False))
             assert ending == FINISHED
-            assert await finisher.roll_back(other) == FINISHED
+            assert await finisher.rollback(other) == FINISHED
         finally:
             await cluster.close()
     records = await read_committed(secured.plain, topic)

@@ -21,12 +21,12 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.cluster import Cluster
+from syncpoint.participants.kafka.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import BranchToken
-from syncpoint.participants.kafka.location import Location
+from syncpoint.participants.kafka.finishing import KafkaBranchToken
+from syncpoint.participants.kafka.location import KafkaConnectionConfig
 from syncpoint.participants.kafka.operating import waiting_readers
-from syncpoint.participants.kafka.timeouts import FOR_EVER_MS
+from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
 from tests.integration.kafka.ids import PATIENT_SECONDS
 from tests.support.kafka import new_topic, read_committed
 
@@ -48,14 +48,14 @@ async def leave(
     servers: str,
     *partitions: tuple[str, int],
     commit: bool = False,
-    timeout_ms: int = FOR_EVER_MS,
+    timeout_ms: int = NO_TIMEOUT_MS,
 ) -> Xid:
     """An open transaction with a record in each partition; `commit` records the decision."""
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
     try:
         engine = coordinator.engine()
-        transaction = engine.draw()
+        transaction = engine.generate_id()
         xid = Xid(engine.identity.id, DEAD, transaction, BranchId(transaction[-12:] + "0000"))
         producer = AIOKafkaProducer(
             bootstrap_servers=servers,
@@ -78,13 +78,13 @@ async def leave(
         await coordinator.close()
 
 
-async def token_of(servers: str, xid: Xid) -> BranchToken:
-    cluster = Cluster("events", Location.of("events", servers))
+async def token_of(servers: str, xid: Xid) -> KafkaBranchToken:
+    cluster = KafkaCluster("events", KafkaConnectionConfig.from_options("events", servers))
     await cluster.open()
     try:
         described = await cluster.describe(str(xid))
         assert described is not None
-        return BranchToken(described.producer.producer_id, described.producer.epoch)
+        return KafkaBranchToken(described.producer.producer_id, described.producer.epoch)
     finally:
         await cluster.close()
 
@@ -140,7 +140,7 @@ def test_a_commit_that_was_never_sent(
     for group, offset in (("billing", 1), ("audit", 2), ("ahead", 3)):
         asyncio.run(commit_offset(servers, f"{group}-{topic}", topic, offset))
     monkeypatch.setattr(
-        waiting_readers, "GROUPS_MAX", 10_000
+        waiting_readers, "MAX_GROUPS", 10_000
     )  # those of earlier tests are there too
     told = shown(config, xid, capsys)
     assert (told["decision"], told["waiters"]) == ("commit", [])
@@ -164,7 +164,7 @@ def test_a_commit_that_was_never_sent(
         if heading != "open since":
             assert f"  {heading:{max(map(len, details))}}  {value}\n" in page
     assert "No session waits" not in page and "which sessions wait" not in page
-    monkeypatch.setattr(waiting_readers, "GROUPS_MAX", 2)
+    monkeypatch.setattr(waiting_readers, "MAX_GROUPS", 2)
     details = branch_of(shown(config, xid, capsys))["details"]
     assert details[f"readers of {topic} 0"] == "they stop at offset 2, 2 before the end"
     assert details["consumer groups"].startswith("not looked for: there are ")

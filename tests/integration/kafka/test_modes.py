@@ -14,9 +14,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.model import Branch, Verdict, VoteKind, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.kafka.cluster import Cluster
+from syncpoint.participants.kafka.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.timeouts import FOR_EVER_MS
+from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
 from tests.support.kafka import read_committed
 from tests.support.kafka_sending import SECONDS_MAX, Store, cluster_of, id_in_use, settled
 
@@ -67,7 +67,9 @@ async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
 ) -> None:
     """Its timeout passes before the decision: the databases are prepared, and follow."""
     with monkeypatch.context() as patched:
-        patched.setattr("syncpoint.participants.kafka.opened.DECISION_SECONDS", 1 - SECONDS_MAX)
+        patched.setattr(
+            "syncpoint.participants.kafka.opened.DECISION_GRACE_SECONDS", 1 - SECONDS_MAX
+        )
         with pytest.raises(TransactionAborted):
             async with store.coordinator.transaction(timeout=SECONDS_MAX) as transaction:
                 await store.sell("one")
@@ -83,7 +85,7 @@ async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
     assert store.nothing_is_prepared()
 
 
-async def _has_ended(cluster: Cluster, transactional_id: str) -> bool:
+async def _has_ended(cluster: KafkaCluster, transactional_id: str) -> bool:
     described = await cluster.describe(transactional_id)
     return described is not None and described.state == "CompleteAbort"
 
@@ -107,7 +109,7 @@ async def test_a_prepared_branch_never_times_out(broker: Brokers, topic: str) ->
         (branch,) = transaction._driver.core.branches
         async with cluster_of(store.servers) as cluster:
             described = await cluster.describe(await id_in_use(store.events, branch))
-    assert described is not None and described.timeout_ms == FOR_EVER_MS
+    assert described is not None and described.timeout_ms == NO_TIMEOUT_MS
 
 
 @pytest.mark.parametrize(
@@ -128,10 +130,10 @@ async def test_an_older_broker_is_refused_with_the_ways_out(
 ) -> None:
     """What an older broker would advertise: there is none of them here."""
 
-    async def advertised(cluster: Cluster) -> Mapping[int, Any]:
+    async def advertised(cluster: KafkaCluster) -> Mapping[int, Any]:
         return versions
 
-    monkeypatch.setattr(Cluster, "advertised", advertised)
+    monkeypatch.setattr(KafkaCluster, "api_versions", advertised)
     events = Kafka("events", broker.bootstrap_servers, mode=mode)
     if part:
         with pytest.raises(ConfigurationError, match=part):

@@ -20,7 +20,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox import Outbox
-from syncpoint.participants.kafka.outbox_table import ROWS_A_STATEMENT
+from syncpoint.participants.kafka.outbox_table import MAX_ROWS_PER_INSERT
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
 from tests.support.outbox import NOBODY, TABLE, Shop, make_table, rows
@@ -69,7 +69,7 @@ async def test_a_row_has_all_that_was_given_and_nothing_else(shop: Shop) -> None
 
 
 async def test_a_batch_is_rows_in_its_order(shop: Shop) -> None:
-    count = ROWS_A_STATEMENT + 1
+    count = MAX_ROWS_PER_INSERT + 1
     async with shop.coordinator.transaction():
         batch = shop.events.create_batch()
         for each in range(count):
@@ -173,7 +173,7 @@ async def test_rows_of_the_users_own_kind_are_no_trouble(database: str) -> None:
     assert events.outbox is not None
     ((topic, count, _, age),) = [
         (each.topic, each.rows, each.first_id, each.oldest_seconds)
-        for each in await events.outbox.waiting()
+        for each in await events.outbox.backlog()
     ]
     assert (topic, count) == ("t", 1) and 0 <= age < 30
 
@@ -226,7 +226,7 @@ async def test_an_outbox_that_no_coordinator_has_met_says_so() -> None:
     events = Kafka("events", NOBODY, mode="outbox", outbox="ledger")
     assert events.outbox is not None
     with pytest.raises(ConfigurationError, match="once both are in Coordinator"):
-        await events.outbox.waiting()
+        await events.outbox.backlog()
 
 
 async def test_check_tells_of_the_table_and_of_rows_that_wait_for_long(database: str) -> None:

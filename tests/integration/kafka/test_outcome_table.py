@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.model import EndingKind
+from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import Finisher
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
 from tests.integration.kafka.ids import NAME, Place, connected, ended, producer_of
 from tests.integration.kafka.misreadings import MISREADINGS
 from tests.integration.kafka.rows import ACTIONS, ROWS, check
@@ -45,7 +45,7 @@ async def test_the_table_finds(
     planted = MISREADINGS[name]
     monkeypatch.setattr(planted.function, planted.wrong)
     async with connected(broker, request_timeout=QUICK_SECONDS) as cluster:
-        place.finisher = Finisher(NAME, cluster)
+        place.finisher = KafkaBranchCompleter(NAME, cluster)
         with pytest.raises((AssertionError, TransactionError, pytest.fail.Exception)):
             await check(place, *planted.row)
 
@@ -62,7 +62,7 @@ async def test_an_abort_alone_does_not_stop_a_paused_producer(place: Place) -> N
     """Why an abort is followed by a fence: EndTxn v0 leaves the epoch as it is."""
     branch = await ended(commit=False)(place)
     assert await place.add(branch.xid, producer_of(branch)) == 0
-    assert (await place.finisher.roll_back(branch)).kind is EndingKind.FINISHED
+    assert (await place.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED
     assert await place.add(branch.xid, producer_of(branch)) == 47
 
 
@@ -71,16 +71,18 @@ async def test_without_a_token_the_described_producer_is_taken(place: Place, nam
     """A branch that was found by recovery; the id is used once, so its state is the branch's."""
     for verb in ("commit", "roll_back"):
         branch = msgspec.structs.replace(await ROWS[name].make(place), token=b"")
-        finisher: Finisher = place.finisher
+        finisher: KafkaBranchCompleter = place.finisher
         if verb == "commit":
             ending = await finisher.commit(branch, recent=False)
         else:
-            ending = await finisher.roll_back(branch)
+            ending = await finisher.rollback(branch)
         assert ending.kind is getattr(ROWS[name], verb), ending
 
 
 async def test_without_a_token_an_unknown_id_is_a_hazard_to_commit(place: Place) -> None:
     branch = msgspec.structs.replace(await ROWS["never seen, or forgotten"].make(place), token=b"")
     ending = await place.finisher.commit(branch, recent=False)
-    assert ending.kind is EndingKind.HEURISTIC_HAZARD and "no producer saved" in ending.evidence
-    assert (await place.finisher.roll_back(branch)).kind is EndingKind.FINISHED
+    assert (
+        ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "no producer saved" in ending.evidence
+    )
+    assert (await place.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED

@@ -8,9 +8,9 @@ import pytest
 
 from syncpoint.coordinator.model import FINISHED
 from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaUnavailable, Topic
+from syncpoint.participants.kafka.cluster import KafkaUnavailable, TopicMetadata
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import Finisher
+from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
 from tests.integration.kafka.ids import (
     Place,
     connected,
@@ -37,7 +37,7 @@ async def test_what_is_open_and_no_more(broker: Brokers, place: Place) -> None:
     for name in (f"sp:{place.log}", f"sp:{place.log}:orders", f"x:{wanted[0].xid}", "orders"):
         await _open(place, name)
     async with connected(broker) as cluster:
-        found = await Finisher("here", cluster).recover(place.log)
+        found = await KafkaBranchCompleter("here", cluster).recover(place.log)
     assert {branch.xid for branch in found} == {branch.xid for branch in wanted}
     assert {(branch.participant, branch.token) for branch in found} == {("here", b"")}
     assert len(found) == len(wanted)
@@ -52,7 +52,7 @@ async def test_what_is_found_can_be_ended_without_a_token(broker: Brokers, place
     assert {branch.xid for branch in found} == {orphan.xid, voted.xid}
     for branch in found:
         if branch.xid == orphan.xid:
-            assert await place.finisher.roll_back(branch) == FINISHED
+            assert await place.finisher.rollback(branch) == FINISHED
         else:
             assert await place.finisher.commit(branch, recent=False) == FINISHED
     assert await place.finisher.recover(place.log) == []
@@ -66,7 +66,7 @@ async def test_a_partition_without_a_leader_is_an_error(
     """Nobody would list what that partition keeps, and nothing in the answers would show it."""
     real = place.cluster.topic
 
-    async def doctored(name: str) -> Topic:
+    async def doctored(name: str) -> TopicMetadata:
         found = await real(name)
         return found._replace(leaders={n: each for n, each in found.leaders.items() if n != 2})
 
@@ -81,7 +81,7 @@ async def test_coordinators_that_move_meanwhile_are_an_error(
     real = place.cluster.topic
     calls = 0
 
-    async def moving(name: str) -> Topic:
+    async def moving(name: str) -> TopicMetadata:
         nonlocal calls
         calls += 1
         found = await real(name)
@@ -98,4 +98,4 @@ async def _open(place: Place, name: str) -> None:
     request = messages.add_partitions(
         name, producer.producer_id, producer.epoch, {place.topic: [0]}
     )
-    await place.cluster.ask_coordinator(name, request)
+    await place.cluster.request_coordinator(name, request)

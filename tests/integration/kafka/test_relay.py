@@ -68,7 +68,7 @@ async def test_the_order_of_a_key_is_that_of_its_sends(shop: Shop, broker: Broke
 async def test_a_round_is_bounded_by_bytes_too(
     shop: Shop, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "BYTES_MAX", 10)
+    monkeypatch.setattr(relay, "MAX_BYTES", 10)
     for size in (30, 4, 4, 4, 4):
         async with shop.coordinator.transaction():
             await shop.events.send(topic, bytes(size), b"")
@@ -148,7 +148,7 @@ async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(relay, "HOLD_FIRST", 60.0)
+    monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 60.0)
     narrow = new_topic(broker, max_message_bytes=1000)
     async with shop.coordinator.transaction():
         await shop.events.send(narrow, b"0", b"key")
@@ -175,8 +175,8 @@ async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
 async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "HOLD_FIRST", 0.05)
-    monkeypatch.setattr(relay, "HOLD_MOST", 0.05)
+    monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 0.05)
+    monkeypatch.setattr(relay, "MAX_ROW_BACKOFF", 0.05)
     missing = f"{topic}-too"
     await shop.send(missing, [("key", 1), ("key", 2)])
     mine = shop.relay()

@@ -14,13 +14,13 @@ import msgspec
 
 from syncpoint.coordinator.model import Branch, LogId, Xid
 from syncpoint.participants.postgres import replies, statements
-from syncpoint.participants.postgres.finishing import Finisher
-from syncpoint.participants.postgres.replies import Fate, Meaning, Reply
+from syncpoint.participants.postgres.finishing import BranchCompleter
+from syncpoint.participants.postgres.replies import PostgresReply, ResponseClass, XactStatus
 
-PREPARE = "syncpoint.participants.postgres.work.read_prepare"
-FINISH = "syncpoint.participants.postgres.finishing.read_finish"
-COMMIT = "syncpoint.participants.postgres.work.read_commit"
-FATE = "syncpoint.participants.postgres.finishing.read_fate"
+PREPARE = "syncpoint.participants.postgres.work.classify_prepare"
+FINISH = "syncpoint.participants.postgres.finishing.classify_completion"
+COMMIT = "syncpoint.participants.postgres.work.classify_commit"
+FATE = "syncpoint.participants.postgres.finishing.parse_xact_status"
 
 
 class Misreading(msgspec.Struct, frozen=True):
@@ -31,25 +31,31 @@ class Misreading(msgspec.Struct, frozen=True):
     row: str
 
 
-def _prepare_as(meaning: Meaning, when: Callable[[Reply], bool]) -> Callable[[Reply], Meaning]:
-    return lambda reply: meaning if when(reply) else replies.read_prepare(reply)
+def _prepare_as(
+    meaning: ResponseClass, when: Callable[[PostgresReply], bool]
+) -> Callable[[PostgresReply], ResponseClass]:
+    return lambda reply: meaning if when(reply) else replies.classify_prepare(reply)
 
 
-def _finish_as(meaning: Meaning, when: Callable[[Reply], bool]) -> Callable[[Reply, str], Meaning]:
-    return lambda reply, tag: meaning if when(reply) else replies.read_finish(reply, tag)
+def _finish_as(
+    meaning: ResponseClass, when: Callable[[PostgresReply], bool]
+) -> Callable[[PostgresReply, str], ResponseClass]:
+    return lambda reply, tag: meaning if when(reply) else replies.classify_completion(reply, tag)
 
 
-def _fate_as(fate: Fate, when: Fate) -> Callable[[Reply], Fate]:
-    return lambda reply: fate if replies.read_fate(reply) is when else replies.read_fate(reply)
+def _fate_as(fate: XactStatus, when: XactStatus) -> Callable[[PostgresReply], XactStatus]:
+    return lambda reply: (
+        fate if replies.parse_xact_status(reply) is when else replies.parse_xact_status(reply)
+    )
 
 
-def _is(sqlstate: str) -> Callable[[Reply], bool]:
+def _is(sqlstate: str) -> Callable[[PostgresReply], bool]:
     return lambda reply: reply.sqlstate == sqlstate
 
 
-async def _list_all_logs(self: Finisher, log: LogId) -> list[Branch]:
-    async with self._connection() as connection:
-        reply = await connection.ask(b"SELECT gid FROM pg_prepared_xacts")
+async def _list_all_logs(self: BranchCompleter, log: LogId) -> list[Branch]:
+    async with self._checkout() as connection:
+        reply = await connection.execute(b"SELECT gid FROM pg_prepared_xacts")
     xids = [Xid.parse(gid or "") for (gid,) in reply.rows]
     return [Branch(xid, self._name) for xid in xids if xid is not None]
 
@@ -58,27 +64,27 @@ def _ask_no_standby(log: LogId) -> bytes:
     return _ask(log).replace(b"pg_is_in_recovery()", b"false")
 
 
-_ask, _greeting = statements.recover, statements.Greeting.read
+_ask, _greeting = statements.recover, statements.PostgresServerInfo.from_reply
 
 
-def _lost(reply: Reply) -> bool:
+def _lost(reply: PostgresReply) -> bool:
     return not reply.connected
 
 
 MISREADINGS = {
     "yes: the tag PREPARE TRANSACTION is a no": Misreading(
         PREPARE,
-        _prepare_as(Meaning.NO, lambda reply: reply.tag == replies.PREPARED_TAG),
+        _prepare_as(ResponseClass.REJECTED, lambda reply: reply.tag == replies.PREPARED_TAG),
         "success tag: yes",
     ),
     "yes: whatever is no error is a yes": Misreading(
         PREPARE,
-        _prepare_as(Meaning.DONE, lambda reply: reply.succeeded),
+        _prepare_as(ResponseClass.DONE, lambda reply: reply.succeeded),
         "tag ROLLBACK in a failed transaction: no",
     ),
     "yes: the tag ROLLBACK of PREPARE is a bug": Misreading(
         PREPARE,
-        _prepare_as(Meaning.BUG, lambda reply: reply.tag == "ROLLBACK"),
+        _prepare_as(ResponseClass.UNEXPECTED, lambda reply: reply.tag == "ROLLBACK"),
         "tag ROLLBACK outside a transaction: no",
     ),
     "yes: the warning is overlooked": Misreading(
@@ -88,7 +94,7 @@ MISREADINGS = {
     ),
     "yes: the warning is a no of the second phase as well": Misreading(
         FINISH,
-        _finish_as(Meaning.SOON, lambda reply: reply.replication_unconfirmed),
+        _finish_as(ResponseClass.RETRY, lambda reply: reply.replication_unconfirmed),
         "COMMIT: success tag with warning 01000: done once replication is confirmed",
     ),
     "yes: every warning is one about replication": Misreading(
@@ -98,17 +104,17 @@ MISREADINGS = {
     ),
     "no: an error on a living connection is in doubt": Misreading(
         PREPARE,
-        _prepare_as(Meaning.IN_DOUBT, lambda reply: bool(reply.sqlstate)),
+        _prepare_as(ResponseClass.IN_DOUBT, lambda reply: bool(reply.sqlstate)),
         "23xxx deferred constraint: no, with the reason",
     ),
     "no: an error is a yes": Misreading(
         PREPARE,
-        _prepare_as(Meaning.DONE, lambda reply: bool(reply.sqlstate)),
+        _prepare_as(ResponseClass.DONE, lambda reply: bool(reply.sqlstate)),
         "53200 no slot left: no",
     ),
     "no: a full disk is in doubt": Misreading(
         PREPARE,
-        _prepare_as(Meaning.IN_DOUBT, _is("53100")),
+        _prepare_as(ResponseClass.IN_DOUBT, _is("53100")),
         "53100 disk full, connection alive: no",
     ),
     "no: only a conflict may be tried again": Misreading(
@@ -128,94 +134,94 @@ MISREADINGS = {
     ),
     "in doubt: a lost connection is a no": Misreading(
         PREPARE,
-        _prepare_as(Meaning.NO, _lost),
+        _prepare_as(ResponseClass.REJECTED, _lost),
         "57P01 during PREPARE: in doubt, the branch is prepared",
     ),
     "in doubt: a shutdown is a no": Misreading(
         PREPARE,
-        _prepare_as(Meaning.NO, _is("57P01")),
+        _prepare_as(ResponseClass.REJECTED, _is("57P01")),
         "57P01 raised on a connection that lives: in doubt all the same",
     ),
     "in doubt: a COMMIT that was lost is a no": Misreading(
         COMMIT,
-        lambda reply: Meaning.NO if _lost(reply) else replies.read_commit(reply),
+        lambda reply: ResponseClass.REJECTED if _lost(reply) else replies.classify_commit(reply),
         "one phase, 57P01 during COMMIT: the server is asked how it ended",
     ),
     "gone: to COMMIT PREPARED it is done": Misreading(
         FINISH,
-        _finish_as(Meaning.DONE, _is("42704")),
+        _finish_as(ResponseClass.DONE, _is("42704")),
         "COMMIT: 42704, pg_xact_status aborted: heuristic rollback",
     ),
     "gone: to ROLLBACK PREPARED it is done": Misreading(
         FINISH,
-        _finish_as(Meaning.DONE, _is("42704")),
+        _finish_as(ResponseClass.DONE, _is("42704")),
         "ROLLBACK: 42704, pg_xact_status committed: heuristic commit",
     ),
     "gone: it is tried again for ever": Misreading(
         FINISH,
-        _finish_as(Meaning.SOON, _is("42704")),
+        _finish_as(ResponseClass.RETRY, _is("42704")),
         "COMMIT: 42704, pg_xact_status committed: finished",
     ),
     "gone: null is aborted": Misreading(
         FATE,
-        _fate_as(Fate.ABORTED, Fate.UNKNOWN),
+        _fate_as(XactStatus.ABORTED, XactStatus.UNKNOWN),
         "COMMIT: 42704, null, in the future, no number, or another timeline: hazard",
     ),
     "gone: null is committed": Misreading(
         FATE,
-        _fate_as(Fate.COMMITTED, Fate.UNKNOWN),
+        _fate_as(XactStatus.COMMITTED, XactStatus.UNKNOWN),
         "COMMIT: 42704, null, in the future, no number, or another timeline: hazard",
     ),
     "gone: in progress is aborted": Misreading(
         FATE,
-        _fate_as(Fate.ABORTED, Fate.IN_PROGRESS),
+        _fate_as(XactStatus.ABORTED, XactStatus.IN_PROGRESS),
         "ROLLBACK: 42704, in progress: not ended yet",
     ),
     "gone: in progress is committed": Misreading(
         FATE,
-        _fate_as(Fate.COMMITTED, Fate.IN_PROGRESS),
+        _fate_as(XactStatus.COMMITTED, XactStatus.IN_PROGRESS),
         "COMMIT: 42704, in progress: not ended yet",
     ),
     "soon: busy is for a person": Misreading(
         FINISH,
-        _finish_as(Meaning.SLOWLY, _is("55000")),
+        _finish_as(ResponseClass.MISCONFIGURED, _is("55000")),
         "COMMIT: 55000 busy with another session: again soon",
     ),
     "soon: busy is done, since another session does it": Misreading(
         FINISH,
-        _finish_as(Meaning.DONE, _is("55000")),
+        _finish_as(ResponseClass.DONE, _is("55000")),
         "ROLLBACK: 55000 busy with another session: again soon",
     ),
     "soon: a lost answer is done": Misreading(
         FINISH,
-        _finish_as(Meaning.DONE, _lost),
+        _finish_as(ResponseClass.DONE, _lost),
         "COMMIT: 57P01 during it, and the answer lost: again soon, and then it is done",
     ),
     "soon: no connection left is for a person": Misreading(
-        "syncpoint.participants.postgres.finishing.is_refusal",
+        "syncpoint.participants.postgres.finishing.is_login_rejected",
         lambda message: "FATAL" in message,
         "COMMIT: 53300 no connection left: again, for ever",
     ),
     "slowly: a privilege is tried again soon": Misreading(
         FINISH,
-        _finish_as(Meaning.SOON, _is("42501")),
+        _finish_as(ResponseClass.RETRY, _is("42501")),
         "COMMIT: 42501 not the owner: slowly, and the fix is named",
     ),
     "slowly: the wrong database is tried again soon": Misreading(
         FINISH,
-        _finish_as(Meaning.SOON, _is("0A000")),
+        _finish_as(ResponseClass.RETRY, _is("0A000")),
         "ROLLBACK: 0A000 wrong database: slowly, and the fix is named",
     ),
     "slowly: a refused login is an outage": Misreading(
-        "syncpoint.participants.postgres.finishing.is_refusal",
+        "syncpoint.participants.postgres.finishing.is_login_rejected",
         lambda message: False,
         "COMMIT: 28P01 password authentication failed: slowly, and the fix is named",
     ),
     "bug: a gid that is taken is a no": Misreading(
-        PREPARE, _prepare_as(Meaning.NO, _is("42710")), "42710 duplicate gid: a bug"
+        PREPARE, _prepare_as(ResponseClass.REJECTED, _is("42710")), "42710 duplicate gid: a bug"
     ),
     "list: the branches of all logs are ours": Misreading(
-        "syncpoint.participants.postgres.finishing.Finisher.recover",
+        "syncpoint.participants.postgres.finishing.BranchCompleter.recover",
         _list_all_logs,
         "the list: branches of our log, and of no other",
     ),
@@ -225,12 +231,12 @@ MISREADINGS = {
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: a standby is connected to like any server": Misreading(
-        "syncpoint.participants.postgres.statements.Greeting.read",
+        "syncpoint.participants.postgres.statements.PostgresServerInfo.read",
         lambda reply: msgspec.structs.replace(_greeting(reply), in_recovery=False),
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: whichever server answers is the branch's own": Misreading(
-        "syncpoint.participants.postgres.finishing.Finisher._check_cluster",
+        "syncpoint.participants.postgres.finishing.BranchCompleter._check_cluster",
         lambda *_: None,
         "a branch of another server: slowly, and the fix is named",
     ),

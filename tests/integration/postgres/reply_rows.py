@@ -19,7 +19,7 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
 from syncpoint.participants.postgres import work
-from syncpoint.participants.postgres.replies import Meaning
+from syncpoint.participants.postgres.replies import ResponseClass
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.branches import (
     UPDATE,
@@ -111,14 +111,14 @@ async def other_warnings(place: Place) -> None:
 async def failed_transaction(place: Place) -> None:
     reply = await place.ask("BEGIN", UPDATE, "SELECT 1/0", "PREPARE TRANSACTION 'failed'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
-    assert work.read_prepare(reply) is Meaning.NO
+    assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("tag ROLLBACK outside a transaction: no")
 async def no_transaction(place: Place) -> None:
     reply = await place.ask("PREPARE TRANSACTION 'nothing'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
-    assert work.read_prepare(reply) is Meaning.NO
+    assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("42710 duplicate gid: a bug")
@@ -194,14 +194,14 @@ unsupported("system catalog", "without other participants", INSERT, "REINDEX TAB
 
 @PREPARE.row("22023 gid too long: no")
 async def too_long(place: Place) -> None:
-    async def prepare(bytes_: int) -> Meaning:
+    async def prepare(bytes_: int) -> ResponseClass:
         gid = "x" * bytes_
         reply = await place.ask("BEGIN", UPDATE, f"PREPARE TRANSACTION '{gid}'")
         assert reply.sqlstate == ("22023" if bytes_ > 199 else "")
-        return work.read_prepare(reply)
+        return work.classify_prepare(reply)
 
-    assert await prepare(200) is Meaning.NO
-    assert await prepare(199) is Meaning.DONE
+    assert await prepare(200) is ResponseClass.REJECTED
+    assert await prepare(199) is ResponseClass.DONE
 
 
 @PREPARE.row("25P02 in a failed transaction: no, with the error that was swallowed")
@@ -321,7 +321,7 @@ async def disabled(place: Place) -> None:
             async with place.participant():
                 pass
         reply = await place.ask("BEGIN", UPDATE, "PREPARE TRANSACTION 'disabled'")
-        assert reply.sqlstate == "55000" and work.read_prepare(reply) is Meaning.NO
+        assert reply.sqlstate == "55000" and work.classify_prepare(reply) is ResponseClass.REJECTED
     finally:
         await restart_with(place, SLOTS)
 

@@ -15,9 +15,9 @@ import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.model import FINISHED, Branch, Ending, EndingKind, VoteKind
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind, VoteKind
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.branches import (
     UPDATE,
@@ -63,7 +63,7 @@ async def prepared(place: Place, url: str = "") -> AsyncIterator[tuple[PostgreSQ
         yield participant, branch
 
 
-def end(participant: PostgreSQL, branch: Branch, verb: str) -> Awaitable[Ending]:
+def end(participant: PostgreSQL, branch: Branch, verb: str) -> Awaitable[BranchOutcome]:
     return participant.commit(branch) if verb == "COMMIT" else participant.rollback(branch)
 
 
@@ -102,7 +102,7 @@ async def warning_at_rollback(place: Place) -> None:
 # 42704: gone.
 
 
-def gone(verb: str, by_hand: str, kind: EndingKind, part: str) -> None:
+def gone(verb: str, by_hand: str, kind: BranchOutcomeKind, part: str) -> None:
     fate = "committed" if by_hand == "COMMIT" else "aborted"
 
     @FINISH.row(f"{verb}: 42704, pg_xact_status {fate}: {kind}")
@@ -114,35 +114,37 @@ def gone(verb: str, by_hand: str, kind: EndingKind, part: str) -> None:
             assert await end(participant, branch, verb) == ending
 
 
-gone("COMMIT", "COMMIT", EndingKind.FINISHED, "")
-gone("COMMIT", "ROLLBACK", EndingKind.HEURISTIC_ROLLBACK, "aborted")
-gone("ROLLBACK", "COMMIT", EndingKind.HEURISTIC_COMMIT, "committed")
-gone("ROLLBACK", "ROLLBACK", EndingKind.FINISHED, "")
+gone("COMMIT", "COMMIT", BranchOutcomeKind.FINISHED, "")
+gone("COMMIT", "ROLLBACK", BranchOutcomeKind.HEURISTIC_ROLLBACK, "aborted")
+gone("ROLLBACK", "COMMIT", BranchOutcomeKind.HEURISTIC_COMMIT, "committed")
+gone("ROLLBACK", "ROLLBACK", BranchOutcomeKind.FINISHED, "")
 
 
 @FINISH.row("COMMIT: 42704, null, in the future, no number, or another timeline: hazard")
 async def gone_and_unknown(place: Place) -> None:
     async with prepared(place) as (participant, branch):
-        token = BranchToken.decode(branch.token)
+        token = PostgresBranchToken.decode(branch.token)
         assert token is not None
         assert await participant.commit(branch) == FINISHED
-        forgotten = BranchToken(3, token.system_identifier, token.timeline)
+        forgotten = PostgresBranchToken(3, token.system_identifier, token.timeline)
         ((status,),) = query(place.url, "SELECT pg_xact_status('3')")
         assert status is None
-        future = BranchToken(token.xid8 + 1_000_000, token.system_identifier, token.timeline)
-        promoted = BranchToken(token.xid8, token.system_identifier, token.timeline + 1)
+        future = PostgresBranchToken(
+            token.xid8 + 1_000_000, token.system_identifier, token.timeline
+        )
+        promoted = PostgresBranchToken(token.xid8, token.system_identifier, token.timeline + 1)
         for bad in (forgotten.encode(), future.encode(), promoted.encode(), b""):
             ending = await participant.commit(Branch(branch.xid, "accounts", bad))
-            assert ending.kind is EndingKind.HEURISTIC_HAZARD and ending.evidence, ending
+            assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and ending.evidence, ending
 
 
 @FINISH.row("ROLLBACK: 42704, null or no number: done")
 async def rolled_back_and_unknown(place: Place) -> None:
     async with prepared(place) as (participant, branch):
-        token = BranchToken.decode(branch.token)
+        token = PostgresBranchToken.decode(branch.token)
         assert token is not None
         assert await participant.rollback(branch) == FINISHED
-        forgotten = BranchToken(3, token.system_identifier, token.timeline)
+        forgotten = PostgresBranchToken(3, token.system_identifier, token.timeline)
         for each in (forgotten.encode(), b""):
             assert await participant.rollback(Branch(branch.xid, "accounts", each)) == FINISHED
 
@@ -161,7 +163,7 @@ def in_progress(verb: str) -> None:
                 ).fetchone()
                 assert found is not None
                 late = Branch(
-                    branch.xid, "accounts", BranchToken(int(found[0]), found[1], 1).encode()
+                    branch.xid, "accounts", PostgresBranchToken(int(found[0]), found[1], 1).encode()
                 )
                 with pytest.raises(DatabaseUnavailable):
                     await end(participant, late, verb)
@@ -202,7 +204,7 @@ async def busy(place: Place, verb: str) -> None:
 async def six_at_once(place: Place, verb: str) -> None:
     async with prepared(place) as (participant, branch):
 
-        def attempt() -> Awaitable[Ending]:
+        def attempt() -> Awaitable[BranchOutcome]:
             return until_ended(lambda: end(participant, branch, verb))
 
         endings = await asyncio.gather(*(attempt() for _ in range(6)))

@@ -14,9 +14,9 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.finishing import Finisher
-from syncpoint.participants.postgres.pool import Pool
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.finishing import BranchCompleter
+from syncpoint.participants.postgres.pool import PostgresPool
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable
 from tests.support.branches import UPDATE, WAIT_SECONDS_MAX, until_ended, vote_after
 from tests.support.reply_place import Place, Table
@@ -65,11 +65,11 @@ async def why_not_listed(recover: Callable[[], Awaitable[object]]) -> str:
 
 
 @asynccontextmanager
-async def finisher_behind_a_pooler(place: Place) -> AsyncIterator[Finisher]:
+async def finisher_behind_a_pooler(place: Place) -> AsyncIterator[BranchCompleter]:
     """One whose connections were let in before the server was replaced by its standby."""
-    pool = Pool(lambda: ServerConnection.open(place.url), 1)
+    pool = PostgresPool(lambda: ServerConnection.open(place.url), 1)
     try:
-        yield Finisher("accounts", pool, pool, 0, lambda branch: None)
+        yield BranchCompleter("accounts", pool, pool, 0, lambda branch: None)
     finally:
         pool.close()
 
@@ -91,9 +91,11 @@ async def other_server(place: Place) -> None:
     """Two servers may have branches of one name, after a restored backup for instance."""
     async with place.participant() as participant:
         branch, _ = await vote_after(participant, UPDATE)
-        token = BranchToken.decode(branch.token)
+        token = PostgresBranchToken.decode(branch.token)
         assert token is not None
-        elsewhere = BranchToken(token.xid8, token.system_identifier + 1, token.timeline).encode()
+        elsewhere = PostgresBranchToken(
+            token.xid8, token.system_identifier + 1, token.timeline
+        ).encode()
         for end in (participant.commit, participant.rollback):
             with pytest.raises(ConfigurationError, match="another PostgreSQL cluster"):
                 await end(Branch(branch.xid, "accounts", elsewhere))

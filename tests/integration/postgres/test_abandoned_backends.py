@@ -10,14 +10,14 @@ import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Proposal, Stands
+from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.postgresql import backends
-from syncpoint.coordinator.postgresql.client import PostgreSQL
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
+from syncpoint.coordinator.postgresql.client import PostgresStore
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
 from syncpoint.coordinator.postgresql.statements import CONFIRM
-from syncpoint.coordinator.stores.operations import Conditional, Put
+from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import backend_limit, opened
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -61,12 +61,12 @@ async def abandon_requests(url, place, request):
     highest, refusal = 0, ""
     for _ in range(ATTEMPTS):
         try:
-            session = await Session.open(place, 5.0)
+            session = await StoreSession.open(place, 5.0)
         except LogUnavailable as error:
             refusal = str(error)
             continue
         with pytest.raises(LogUnavailable, match="no answer within"):
-            await session.ask(request, 0.05)
+            await session.query(request, 0.05)
         session.close()
         await until(lambda: query(url, ACTIVE))
         highest = max(highest, len(query(url, ACTIVE)))
@@ -75,7 +75,7 @@ async def abandon_requests(url, place, request):
 
 async def can_open(place):
     with suppress(LogUnavailable):
-        (await Session.open(place, 5.0)).close()
+        (await StoreSession.open(place, 5.0)).close()
         return True
     return False
 
@@ -84,7 +84,7 @@ async def test_log_sessions_terminate_abandoned_lock_waits(urls):
     url, routed = urls
     with psycopg.connect(url) as locker:
         locker.execute("LOCK TABLE rows")
-        place = PostgreSQLPlace.parse(routed)
+        place = PostgresURL.parse(routed)
         highest, _ = await abandon_requests(url, place, "INSERT INTO rows VALUES (1)")
         assert highest <= 2
         assert await can_open(place)
@@ -93,7 +93,7 @@ async def test_log_sessions_terminate_abandoned_lock_waits(urls):
 
 async def test_log_sessions_terminate_abandoned_reads_that_wait_for_a_standby(urls):
     url, routed = urls
-    place = PostgreSQLPlace.parse(routed)
+    place = PostgresURL.parse(routed)
     async with missing_standby(url):
         highest, _ = await abandon_requests(url, place, f"BEGIN; TABLE rows; {CONFIRM} COMMIT")
         assert highest <= 2
@@ -102,13 +102,13 @@ async def test_log_sessions_terminate_abandoned_reads_that_wait_for_a_standby(ur
 
 async def test_log_sessions_are_refused_while_abandoned_commits_wait_for_a_standby(urls):
     url, routed = urls
-    place = PostgreSQLPlace.parse(routed)
+    place = PostgresURL.parse(routed)
     async with missing_standby(url):
         highest, refusal = await abandon_requests(url, place, "INSERT INTO rows VALUES (1)")
         assert highest == 2
         assert "synchronous standby" in refusal
         assert query(url, "SELECT * FROM rows") == [], "an unreplicated commit became visible"
-        (await Session.open(place, 5.0, "heartbeats")).close()
+        (await StoreSession.open(place, 5.0, "heartbeats")).close()
     async with asyncio.timeout(20):
         while not await can_open(place):
             await asyncio.sleep(0.05)
@@ -122,18 +122,18 @@ async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited
             await until(lambda: waiting(url))
         async with asyncio.timeout(20):
             while waiting(url):
-                assert await can_open(PostgreSQLPlace.parse(url))
+                assert await can_open(PostgresURL.parse(url))
                 await asyncio.sleep(0.1)
 
 
 async def test_log_client_reports_a_locked_table_and_keeps_its_session(server):
-    place = PostgreSQLPlace.parse(new_log(server))
-    keys = PostgreSQL(place)
+    place = PostgresURL.parse(new_log(server))
+    keys = PostgresStore(place)
     await keys.open()
     with psycopg.connect(place.conninfo) as locker:
         locker.execute(f"LOCK TABLE {place.schema}.log")
         with pytest.raises(LogUnavailable, match="has locked the log's table"):
-            await keys.perform_once(Conditional(then=(Put(b"key", b"value"),)))
+            await keys.perform_once(KVTransaction(then=(Put(b"key", b"value"),)))
         assert query(server.url(), f"{ACTIVE} AND wait_event_type = 'Lock'") == []
     await keys.close()
 
@@ -145,7 +145,7 @@ async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, 
     try:
         slow_log, other_log = await place.open(), await place.open()
         slow_id = place.draw()
-        with psycopg.connect(PostgreSQLPlace.parse(url).conninfo) as slow:
+        with psycopg.connect(PostgresURL.parse(url).conninfo) as slow:
             slow.execute(f"SELECT {slow_log.written(Proposal(slow_id, COMMIT))('true')}")
             blocked = asyncio.ensure_future(
                 other_log.raise_horizon(slow_id)
@@ -155,7 +155,7 @@ async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, 
             await until(lambda: query(server.url(), f"{ACTIVE} AND wait_event_type = 'Lock'"))
             for log in (other_log, slow_log):
                 answer = await log.propose(Proposal(place.draw(), COMMIT))
-                assert isinstance(answer, Stands) and answer.ours
+                assert isinstance(answer, Recorded) and answer.created
             assert not blocked.done()
         await blocked
         assert (await other_log.read(slow_id)).record.decision == COMMIT
@@ -168,11 +168,11 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
     urls, cause, monkeypatch
 ):
     url, routed = urls
-    monkeypatch.setattr(opened, "FINISHING_CONNECTIONS", 2)
+    monkeypatch.setattr(opened, "COMPLETION_CONNECTIONS", 2)
     monkeypatch.setattr(backend_limit, "POLL_SECONDS", 0.01)
     participant = PostgreSQLParticipant("accounts", routed)
     await participant.open(binding())
-    finisher = participant._open.finisher
+    finisher = participant._manager.completer
     try:
         async with AsyncExitStack() as outage:
             if cause == "lock":
@@ -181,14 +181,14 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
                 await outage.enter_async_context(missing_standby(url))
             for _ in range(ATTEMPTS):
                 with suppress(DatabaseUnavailable):
-                    async with finisher._connection() as connection:
-                        reply = await connection.ask(b"INSERT INTO rows VALUES (1)", 0.1)
+                    async with finisher._checkout() as connection:
+                        reply = await connection.execute(b"INSERT INTO rows VALUES (1)", 0.1)
                         assert not reply.connected
             # One more began on the connection that `open` left in the transactions' pool.
             assert 1 <= len(query(url, ACTIVE)) <= 3
             if cause == "standby":
                 assert query(url, "SELECT * FROM rows") == []
         await until(lambda: not query(url, ACTIVE))
-        assert (await finisher.ask(b"SELECT 1")).succeeded
+        assert (await finisher.execute(b"SELECT 1")).succeeded
     finally:
         await participant.close()

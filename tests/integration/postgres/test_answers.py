@@ -12,11 +12,11 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.replies import is_retryable
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import BALANCE, UPDATE, vote_after, working
 from tests.support.postgres import gids, new_database, query
@@ -39,9 +39,9 @@ async def test_the_token_names_the_transaction_the_cluster_and_its_timeline(
         "SELECT transaction::text::int, system_identifier FROM pg_prepared_xacts, "
         f"pg_control_system() WHERE gid = '{branch.xid}'",
     )
-    token = BranchToken.decode(vote.token)
-    assert token is not None and token.life != 0
-    assert token == BranchToken(int(str(xid)), int(str(system)), 1, token.life)
+    token = PostgresBranchToken.decode(vote.token)
+    assert token is not None and token.incarnation != 0
+    assert token == PostgresBranchToken(int(str(xid)), int(str(system)), 1, token.incarnation)
     assert len(vote.token) <= 20
     await accounts.rollback(branch)
 
@@ -121,7 +121,7 @@ async def test_read_only_keeps_its_notification_until_the_decision(
 
 async def test_another_cluster_is_refused(accounts: PostgreSQL, second_database: str) -> None:
     branch, _ = await vote_after(accounts, UPDATE)
-    opened = accounts._open
+    opened = accounts._manager
     assert opened is not None
     elsewhere = PostgreSQL("accounts", second_database)
     await elsewhere.open(opened.binding)
@@ -168,7 +168,7 @@ async def test_recover_lists_only_the_branches_of_our_log_and_database(
     branch, _ = await vote_after(accounts, UPDATE)
     query(database, "BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'somebody else'")
     other = PostgreSQL("accounts", database)
-    await other.open(Binding(branch.xid.log, branch.xid.member, "same log"))
+    await other.open(ParticipantBinding(branch.xid.log, branch.xid.member, "same log"))
     try:
         assert list(await other.recover()) == [Branch(branch.xid, "accounts")]
     finally:

@@ -14,9 +14,9 @@ from sqlalchemy import text
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.leased import Leased
-from syncpoint.participants.postgres.slots import Slots
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.leased import BaseManagedConnection
+from syncpoint.participants.postgres.slots import PreparedSlots
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_check_pooler import pooled
 from tests.support.bank import BALANCES, GIVE, TAKE, Bank, blocking_bank, wait_until
@@ -58,8 +58,8 @@ def bank(database: str, second_database: str) -> Bank:
 
 
 def _pid(participant: PostgreSQL) -> list[int]:
-    assert participant._open is not None
-    return [each.pgconn.backend_pid for each in participant._open.pool._idle]
+    assert participant._manager is not None
+    return [each.pgconn.backend_pid for each in participant._manager.pool._idle]
 
 
 # Which branches.
@@ -134,7 +134,9 @@ async def test_every_way_to_write(bank: Bank, how: str) -> None:
             async with bank.coordinator.transaction():
                 connection = await bank.accounts.connection()
                 await write(connection)
-                assert isinstance(connection, Leased) and connection.has_written == goes
+                assert (
+                    isinstance(connection, BaseManagedConnection) and connection.has_written == goes
+                )
                 await (await bank.ledger.connection()).execute(GIVE)
     assert went == [goes] and bank.nothing_is_prepared()
 
@@ -172,7 +174,9 @@ def test_every_way_to_write_in_a_thread(database: str, second_database: str) -> 
             with watched(bank.accounts) as went, bank.coordinator.blocking.transaction():
                 connection = bank.accounts.blocking.connection()
                 write(connection)
-                assert isinstance(connection, Leased) and connection.has_written == goes, write
+                assert (
+                    isinstance(connection, BaseManagedConnection) and connection.has_written == goes
+                ), write
                 bank.ledger.blocking.connection().execute(GIVE)
             assert went == [goes], write
         with watched(bank.accounts) as went, bank.coordinator.blocking.transaction():
@@ -204,8 +208,8 @@ async def test_a_reader_beside_a_writer(bank: Bank) -> None:
 
 
 async def test_without_a_free_slot_it_waits_for_one(accounts: PostgreSQL, database: str) -> None:
-    assert accounts._open is not None
-    accounts._open.slots = Slots(2)  # one is the reserve, one is ours
+    assert accounts._manager is not None
+    accounts._manager.slots = PreparedSlots(2)  # one is the reserve, one is ours
     first, second = await work(accounts, UPDATE), await work(accounts, "DELETE FROM entry", GIVE)
     vote = await vote_at_once(accounts, first)
     assert vote is not None and vote.kind is VoteKind.PREPARED
@@ -250,9 +254,9 @@ async def test_a_commit_goes_to_no_other_cluster(
 ) -> None:
     branch = await work(accounts, UPDATE)
     vote = await vote_at_once(accounts, branch)
-    assert accounts._open is not None and vote is not None
+    assert accounts._manager is not None and vote is not None
     elsewhere = PostgreSQL("accounts", second_database)
-    await elsewhere.open(accounts._open.binding)
+    await elsewhere.open(accounts._manager.binding)
     try:
         assert elsewhere.commit_at_once(Branch(branch.xid, "accounts", vote.token)) is None
     finally:
@@ -309,8 +313,8 @@ async def test_a_swallowed_error_is_told_by_the_waiting_way(accounts: PostgreSQL
 async def _with_error(accounts: PostgreSQL) -> Branch:
     with pytest.raises(psycopg.errors.DivisionByZero):
         await work(accounts, UPDATE, "SELECT 1 / 0")
-    assert accounts._open is not None
-    (running,) = accounts._open.by_branch.values()
+    assert accounts._manager is not None
+    (running,) = accounts._manager.branches.values()
     return Branch(running.xid, "accounts")
 
 
@@ -320,8 +324,8 @@ async def test_a_branch_that_was_condemned_is_told_by_the_waiting_way(
     """The server would prepare it."""
     async with working(accounts) as (transaction, connection):
         await connection.execute(UPDATE.encode())
-        assert isinstance(connection, Leased)
-        connection.condemn("half of it was forgotten")
+        assert isinstance(connection, BaseManagedConnection)
+        connection.mark_rollback_only("half of it was forgotten")
     assert await vote_at_once(accounts, transaction.branch) is None
     vote = await accounts.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED and vote.reason == "half of it was forgotten"
@@ -340,9 +344,9 @@ async def test_it_is_prepared_on_the_standby_whatever_the_user_has_set(
         vote = await voting
         assert vote is not None and vote.kind is VoteKind.ABORTED and "standby" in vote.reason
         assert gids(database) == [str(branch.xid)]  # here, and nowhere else
-        assert accounts._open is not None
-        left = accounts._open.in_doubt[branch.id]
-        assert isinstance(left, BranchToken)  # and no session, which serves others
+        assert accounts._manager is not None
+        left = accounts._manager.in_doubt[branch.id]
+        assert isinstance(left, PostgresBranchToken)  # and no session, which serves others
     assert await accounts.rollback(branch) == FINISHED
     assert gids(database) == []
     assert_at_rest(accounts)

@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind, Xid
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.statements import Greeting
+from syncpoint.participants.postgres.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank, running
 from tests.support.branches import BALANCE, UPDATE, until, until_ended, work
@@ -112,22 +112,22 @@ async def test_a_late_prepare_never_outlives_its_rollback(
     """It is on its way when the rollback is done: the session that it goes to has to be gone."""
     branch = await work(participant, UPDATE)
     innocent = await work(participant, GIVE)
-    opened = participant._open
+    opened = participant._manager
     assert opened is not None
-    doomed = opened.by_branch[branch.id]._session
+    doomed = opened.branches[branch.id]._session
     assert doomed is not None
     proxy.hold(PREPARE)
     voting = asyncio.create_task(vote_at_once(participant, branch))
     await asyncio.wait_for(proxy.held.wait(), 10)
     with pytest.raises(DatabaseUnavailable, match="not prepared yet"):
         await participant.rollback(branch)
-    assert isinstance(opened.in_doubt[branch.id], Greeting)
+    assert isinstance(opened.in_doubt[branch.id], PostgresServerInfo)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
         await voting  # whoever waits hears that there will be no answer
     assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
     proxy.deliver.set()
     await asyncio.wait_for(proxy.delivered.wait(), 10)
-    assert doomed.greeting.process_id not in processes(database)
+    assert doomed.server_info.process_id not in processes(database)
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
     vote = await vote_at_once(participant, innocent)
     assert vote is not None and vote.kind is VoteKind.PREPARED, "its session was terminated too"
@@ -168,14 +168,14 @@ async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
 async def test_a_session_in_doubt_serves_nobody_else(accounts: PostgreSQL, database: str) -> None:
     """The server says that it ends the session, and does not: the rollback will."""
     query(database, FAILING)
-    assert accounts._open is not None
-    (before,) = accounts._open.pool._idle
+    assert accounts._manager is not None
+    (before,) = accounts._manager.pool._idle
     branch = await work(accounts, UPDATE)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
         await vote_at_once(accounts, branch)
-    assert before not in accounts._open.pool._idle and not before.is_connected
+    assert before not in accounts._manager.pool._idle and not before.is_connected
     assert await until_ended(lambda: accounts.rollback(branch)) == FINISHED
-    assert before.greeting.process_id not in processes(database)
+    assert before.server_info.process_id not in processes(database)
     assert_at_rest(accounts)
 
 
@@ -183,8 +183,8 @@ async def test_a_lost_answer_ends_no_other_session(
     faulty: PostgreSQL, faults: Proxy, database: str
 ) -> None:
     first, second = await work(faulty, UPDATE), await work(faulty, GIVE)
-    assert faulty._open is not None
-    other = faulty._open.by_branch[second.id]._session
+    assert faulty._manager is not None
+    other = faulty._manager.branches[second.id]._session
     assert other is not None
     faults.on(PREPARE, Fault.LOSE_ANSWER)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
@@ -192,23 +192,23 @@ async def test_a_lost_answer_ends_no_other_session(
     assert faults.fired and gids(database) == [str(first.xid)]
     assert await until_ended(lambda: faulty.rollback(first)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
-    assert other.greeting.process_id in processes(database)
+    assert other.server_info.process_id in processes(database)
     assert await faulty.rollback(second) == FINISHED
     assert_at_rest(faulty)
 
 
 async def test_a_session_whose_number_another_has_got_is_gone(accounts: PostgreSQL) -> None:
     """Process numbers come again: who began at another time is somebody else."""
-    opened = accounts._open
+    opened = accounts._manager
     assert opened is not None
     (session,) = opened.pool._idle
-    greeting = session.greeting
-    assert greeting.process_began_us > 1_500_000_000_000_000
+    greeting = session.server_info
+    assert greeting.backend_start_us > 1_500_000_000_000_000
     branch = Branch(await _a_xid(accounts), "accounts")
-    earlier = replace(greeting, process_began_us=greeting.process_began_us - 1)
+    earlier = replace(greeting, backend_start_us=greeting.backend_start_us - 1)
     opened.in_doubt[branch.id] = earlier
     assert await accounts.rollback(branch) == FINISHED
-    assert (await session.ask(b"SELECT 1")).succeeded
+    assert (await session.execute(b"SELECT 1")).succeeded
 
 
 async def _a_xid(accounts: PostgreSQL) -> Xid:
@@ -280,10 +280,10 @@ async def test_the_deadline_passes_while_the_prepare_is_in_a_black_hole(
 async def test_the_time_for_an_answer_is_up_before_the_deadline(
     faulty: PostgreSQL, faults: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.participants.postgres.work.ANSWER_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("syncpoint.participants.postgres.work.RESPONSE_TIMEOUT", 0.2)
     branch = await work(faulty, UPDATE)
-    assert faulty._open is not None
-    terms = faulty._open.by_branch[branch.id]._terms
+    assert faulty._manager is not None
+    terms = faulty._manager.branches[branch.id]._terms
     force_setattr(terms, "deadline", asyncio.get_running_loop().time() - 1)
     faults.on(PREPARE, Fault.BLACK_HOLE)
     with pytest.raises(DatabaseUnavailable, match=r"no answer within 0\.2 s"):
@@ -356,7 +356,7 @@ async def test_closing_ends_a_commit_that_is_out(
 ) -> None:
     branch = await work(faulty, UPDATE)
     vote = await vote_at_once(faulty, branch)
-    opened = faulty._open
+    opened = faulty._manager
     assert vote is not None and opened is not None
     faults.on(b"COMMIT PREPARED", Fault.BLACK_HOLE)
     branch = Branch(branch.xid, "accounts", vote.token)
@@ -364,7 +364,7 @@ async def test_closing_ends_a_commit_that_is_out(
     assert send is not None
     ending = asyncio.create_task(answer_to(send))
     await until(lambda: faults.fired)
-    (out,) = opened.finisher._sent_to
+    (out,) = opened.completer._in_flight
     await faulty.close()
     assert out.pgconn.status == psycopg.pq.ConnStatus.BAD
     async with asyncio.timeout(5):

@@ -14,10 +14,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.coordinator.barrier import OperationOver
+from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.operating.checking import check
+from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE
@@ -165,7 +165,7 @@ async def test_a_commit_by_sqlalchemy_inside_the_block(barrier: Work, database: 
                 await session.execute(ORM_TAKE)
                 await session.commit()
     async with AsyncSession(engine) as session:
-        with pytest.raises(OperationOver):
+        with pytest.raises(OperationAlreadyFinished):
             async with barrier(session):
                 pytest.fail("it has happened")
     await engine.dispose()
@@ -272,7 +272,7 @@ async def test_a_missing_table_is_found_by_the_check(
     )
 
     async def found() -> list[Finding]:
-        (checked,) = (await check(coordinator)).participants
+        (checked,) = (await run_checks(coordinator)).participants
         return [each for each in checked.findings if each.subject == "barriers"]
 
     assert await found() == [], "nobody needs it"

@@ -15,11 +15,11 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from syncpoint.coordinator.barrier import BarrierRow, HasBarriers, OperationOver
+from syncpoint.coordinator.barrier import BarrierProvider, BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import RunId
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.barrier_table import TABLE, Place
+from syncpoint.participants.postgres.barrier_table import TABLE, BarrierTable
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
@@ -56,7 +56,7 @@ async def take(accounts: PostgreSQL, url: str, row: BarrierRow = ROW, amount: in
             async with barrier(connection) as effect:
                 await connection.execute(TAKE, (amount,))
                 effect.result(b"took %d" % amount)
-        except OperationOver as over:
+        except OperationAlreadyFinished as over:
             return over.result or b"closed"
     return b"took %d" % amount
 
@@ -77,7 +77,7 @@ async def until_somebody_waits(url: str) -> None:
 async def test_it_happens_once_and_repeats_get_its_result(
     accounts: PostgreSQL, database: str
 ) -> None:
-    assert isinstance(accounts, HasBarriers)
+    assert isinstance(accounts, BarrierProvider)
     assert await take(accounts, database, amount=10) == b"took 10"
     assert await take(accounts, database, amount=20) == b"took 10"
     assert await take(accounts, database, UNDO, amount=-10) == b"took -10", "a row of its own"
@@ -112,7 +112,7 @@ async def test_what_is_closed_never_happens(accounts: PostgreSQL, database: str)
     assert await accounts.barriers.close(ROW) is None, "asked again"
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
     async with connected(database) as connection:
-        with pytest.raises(OperationOver) as caught:
+        with pytest.raises(OperationAlreadyFinished) as caught:
             async with barrier(connection):
                 pytest.fail("nobody may come in")
     assert caught.value.result is None and not isinstance(caught.value, Exception)
@@ -185,12 +185,12 @@ async def test_of_two_at_the_same_time_the_second_gets_the_result(
 async def test_that_finds_the_isolation_of_the_session(
     accounts: PostgreSQL, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    enter = Place.enter
+    enter = BarrierTable.enter_sql
 
-    def as_it_is(self: Place, *arguments: Any) -> str:
+    def as_it_is(self: BarrierTable, *arguments: Any) -> str:
         return enter(self, *arguments).partition("; ")[2]
 
-    monkeypatch.setattr(Place, "enter", as_it_is)
+    monkeypatch.setattr(BarrierTable, "enter_sql", as_it_is)
     with pytest.raises(psycopg.errors.SerializationFailure):
         await two_at_the_same_time(accounts, database)
 
@@ -244,19 +244,19 @@ async def test_who_sleeps_while_his_row_is_deleted_sees_the_horizon(
 async def test_that_finds_a_horizon_compared_in_the_insertion(
     accounts: PostgreSQL, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    insert, found = Place._insert, Place._found
+    insert, found = BarrierTable._insert_sql, BarrierTable._status_sql
 
-    def compared_early(self: Place, row: BarrierRow, result: str) -> str:
+    def compared_early(self: BarrierTable, row: BarrierRow, result: str) -> str:
         statement = insert(self, row, result)
         horizon = f"(SELECT result FROM {TABLE} WHERE operation = '')"
         late = f"coalesce('{row.run}' >= encode({horizon}, 'hex')::uuid::text, true)"
         return statement.replace(" WHERE ", f" WHERE {late} AND ", 1)
 
-    def not_compared(self: Place, row: BarrierRow) -> str:
+    def not_compared(self: BarrierTable, row: BarrierRow) -> str:
         return found(self, row).replace("THEN 'forgotten'", "AND false THEN 'forgotten'")
 
-    monkeypatch.setattr(Place, "_insert", compared_early)
-    monkeypatch.setattr(Place, "_found", not_compared)
+    monkeypatch.setattr(BarrierTable, "_insert_sql", compared_early)
+    monkeypatch.setattr(BarrierTable, "_status_sql", not_compared)
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         await sleeps_while_its_row_is_deleted(accounts, database)
     query(database, "DROP FUNCTION wait_for_the_test CASCADE")
@@ -346,7 +346,7 @@ async def test_every_kind_of_connection_serves(
             await asyncio.to_thread(work, database, barrier)
 
     await run()
-    with pytest.raises(OperationOver) as caught:
+    with pytest.raises(OperationAlreadyFinished) as caught:
         await run()
     assert caught.value.result == await accounts.barriers.close(ROW) == b"once"
     assert balance(database) == 99

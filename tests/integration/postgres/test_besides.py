@@ -17,7 +17,7 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
-from syncpoint.coordinator.config import Settings, Unenlisted
+from syncpoint.coordinator.config import Settings, UnenlistedPolicy
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.postgres import query
@@ -33,7 +33,7 @@ CREATE OR REPLACE FUNCTION take() RETURNS void LANGUAGE plpgsql AS $$ BEGIN {TAK
 """
 
 
-def bank(url: str, engine: Any, unenlisted: Unenlisted) -> tuple[Coordinator, PostgreSQL]:
+def bank(url: str, engine: Any, unenlisted: UnenlistedPolicy) -> tuple[Coordinator, PostgreSQL]:
     query(url, FUNCTION)
     accounts = PostgreSQL("accounts", engine)
     settings = Settings(unenlisted_work=unenlisted)

@@ -285,6 +285,6 @@ def test_work_nested_in_a_full_pool_does_not_wait_for_itself(
 
         outer()
         assert bank.balances() == (99, 101)
-        opened = bank.accounts._open
+        opened = bank.accounts._manager
         assert opened is not None
-        assert not opened.pool._beyond and len(opened.pool._idle) <= 1
+        assert not opened.pool._overflow and len(opened.pool._idle) <= 1

@@ -14,7 +14,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.sessions import engine_problem
+from syncpoint.participants.postgres.sessions import find_engine_problem
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
 from tests.support.postgres import query
@@ -198,16 +198,16 @@ def test_engines_that_cannot_be_used_are_refused_by_their_driver(database: str) 
         create_async_engine(url),
         create_engine(url).execution_options(isolation_level="SERIALIZABLE"),
     ):
-        assert engine_problem(engine) == ""
-    assert "sqlite+pysqlite" in engine_problem(create_engine("sqlite://"))
-    assert "postgresql+psycopg://" in engine_problem(create_engine("sqlite://"))
-    assert "postgresql+asyncpg" in engine_problem(_of_driver("asyncpg"))
-    assert "AUTOCOMMIT" in engine_problem(create_engine(url, isolation_level="AUTOCOMMIT"))
+        assert find_engine_problem(engine) == ""
+    assert "sqlite+pysqlite" in find_engine_problem(create_engine("sqlite://"))
+    assert "postgresql+psycopg://" in find_engine_problem(create_engine("sqlite://"))
+    assert "postgresql+asyncpg" in find_engine_problem(_of_driver("asyncpg"))
+    assert "AUTOCOMMIT" in find_engine_problem(create_engine(url, isolation_level="AUTOCOMMIT"))
     options = {"isolation_level": "AUTOCOMMIT"}
-    assert "AUTOCOMMIT" in engine_problem(create_engine(url).execution_options(**options))
-    assert "AsyncEngine itself" in engine_problem(create_async_engine(url).sync_engine)
-    assert "no engine" in engine_problem(url)
-    assert "no engine" in engine_problem(make_url(url))
+    assert "AUTOCOMMIT" in find_engine_problem(create_engine(url).execution_options(**options))
+    assert "AsyncEngine itself" in find_engine_problem(create_async_engine(url).sync_engine)
+    assert "no engine" in find_engine_problem(url)
+    assert "no engine" in find_engine_problem(make_url(url))
 
 
 def _of_driver(driver: str) -> Engine:

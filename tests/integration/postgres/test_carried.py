@@ -9,9 +9,9 @@ import pytest
 
 from syncpoint import Coordinator, Status, TransactionAborted
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Proposal, Record
+from syncpoint.coordinator.log.base import DecisionRecord, Proposal
 from syncpoint.coordinator.model import ABORT, TransactionId
-from syncpoint.coordinator.operating.checking import check
+from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_coordinator import QUICK, Bank
@@ -45,7 +45,7 @@ def watched(points: list[str]) -> object:
     failpoint.install(None)
 
 
-async def record_of(bank: Bank, schema: str, name: str) -> Record | None:
+async def record_of(bank: Bank, schema: str, name: str) -> DecisionRecord | None:
     log, _ = open_log(f"{bank.urls[1]}?schema={schema}")
     await log.open()
     try:
@@ -206,7 +206,7 @@ async def test_a_role_that_may_not_write_there_prepares(
 async def test_check_says_who_records_decisions(bank: Bank) -> None:
     async with bank.coordinator:
         pass
-    found = {each.name: each.findings for each in (await check(bank.coordinator)).participants}
+    found = {each.name: each.findings for each in (await run_checks(bank.coordinator)).participants}
     subjects = {name: [each.subject for each in findings] for name, findings in found.items()}
     assert "decision log" in subjects["ledger"] and "decision log" not in subjects["accounts"]
     assert "record the decisions" in found["ledger"][-1].message

@@ -159,7 +159,7 @@ async def test_each_exchange_has_its_own_time_and_all_have_one_timer(database: s
 
     async def ask(session: ServerConnection, seconds: float) -> None:
         sleeps = 0.7 if seconds > 1 else 5.0
-        reply = await session.ask(f"SELECT pg_sleep({sleeps})".encode(), seconds)
+        reply = await session.execute(f"SELECT pg_sleep({sleeps})".encode(), seconds)
         assert reply.connected == (seconds > 1) and session.is_connected == (seconds > 1)
         assert time.monotonic() - began >= min(seconds, 0.7) - 0.01
         ended.append(seconds)
@@ -188,7 +188,7 @@ async def test_given_up_it_stands_where_it_stood(session: ServerConnection) -> N
 
 
 async def test_the_time_of_one_exchange_does_not_end_the_next(session: ServerConnection) -> None:
-    assert (await session.ask(b"SELECT 1", 0.2)).succeeded
+    assert (await session.execute(b"SELECT 1", 0.2)).succeeded
     session.pgconn.send_query(b"SELECT pg_sleep(0.4)")
     async with asyncio.timeout(10):
         (result,) = await session.channel.run(generators.execute(session.pgconn))
@@ -201,7 +201,7 @@ async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> No
 
     async def ask(session: ServerConnection) -> None:
         for _ in range(150):
-            assert (await session.ask(b"SELECT 1", 15.0)).rows == (("1",),)
+            assert (await session.execute(b"SELECT 1", 15.0)).rows == (("1",),)
             assert timers() <= before + 2
 
     await asyncio.gather(*map(ask, opened))
@@ -212,7 +212,7 @@ async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> No
 async def test_answers_that_are_there_already_let_others_run(
     accounts: PostgreSQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channel, "BUSY_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(channel, "MAX_BUSY_SECONDS", 0.0)
     turns = 0
 
     async def other() -> None:
@@ -243,8 +243,8 @@ async def test_a_session_that_the_server_ends_in_the_pool_is_replaced(
     bank = Bank((database, second_database))
     async with bank.coordinator:
         await _transfer(bank)
-        assert bank.accounts._open is not None
-        idle = bank.accounts._open.pool._idle
+        assert bank.accounts._manager is not None
+        idle = bank.accounts._manager.pool._idle
         await until(lambda: any(each.channel._is_attached for each in idle))
         query(
             database,
@@ -285,7 +285,7 @@ async def test_what_a_server_says_unasked_is_heard_by_the_next_exchange(database
 
 
 async def test_who_waits_hears_when_the_session_is_closed(session: ServerConnection) -> None:
-    asking = asyncio.create_task(session.ask(b"SELECT pg_sleep(60)"))
+    asking = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
     await asyncio.sleep(0)
     session.close()
     async with asyncio.timeout(5):
@@ -296,7 +296,7 @@ async def test_who_waits_hears_when_the_session_is_closed(session: ServerConnect
 async def test_an_answer_that_nobody_waits_for_any_more_costs_the_session(
     session: ServerConnection,
 ) -> None:
-    asking = asyncio.create_task(session.ask(b"SELECT pg_sleep(60)"))
+    asking = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
     await asyncio.sleep(0)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -310,8 +310,8 @@ async def test_closing_ends_a_begin_that_is_never_answered(
     async with Holding(postgres_server.port) as proxy:
         participant = PostgreSQL("accounts", proxy.url(database))
         await participant.open(binding())
-        assert participant._open is not None
-        async with trial(participant._open.binding):
+        assert participant._manager is not None
+        async with trial(participant._manager.binding):
             proxy.hold(b"BEGIN")
             asking = asyncio.create_task(_connection(participant))
             await asyncio.wait_for(proxy.held.wait(), 10)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.coordinator.runtime.alarm import alarm_of
+from syncpoint.coordinator.runtime.alarm import get_deadline_timer
 from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
 from tests.support.branches import until
 from tests.support.prompt import assert_at_rest, watched
@@ -134,12 +134,12 @@ async def test_each_exchange_goes_on_in_the_context_of_who_began_it(
         assert heard == ["first", "second"]
         loop: Any = asyncio.get_running_loop()
         handles = [key.data[0] for key in loop._selector.get_map().values()]
-        handles.append(alarm_of(loop)._timer)
+        handles.append(get_deadline_timer(loop)._handle)
         assert len(handles) > 2
         assert not any(_request in each._context for each in handles if each is not None)
         for participant in (bank.accounts, bank.ledger):
-            assert participant._open is not None
-            for idle in participant._open.pool._idle:
+            assert participant._manager is not None
+            for idle in participant._manager.pool._idle:
                 assert _request not in idle.channel._context
 
 

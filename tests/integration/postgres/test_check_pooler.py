@@ -20,9 +20,9 @@ from psycopg.pq import PGconn
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.inspection import inspect
-from syncpoint.participants.postgres.sources import UrlSource
-from syncpoint.participants.postgres.statements import Begin, BranchToken
+from syncpoint.participants.postgres.inspection import check_database
+from syncpoint.participants.postgres.sources import UrlConnectionFactory
+from syncpoint.participants.postgres.statements import BeginOptions, PostgresBranchToken
 from tests.support.postgres import query
 
 PROTOCOL_3 = 3 << 16
@@ -143,7 +143,9 @@ async def pooled(url: str, mode: str) -> AsyncIterator[str]:
 
 
 async def findings(url: str) -> dict[str, Finding]:
-    found = await inspect(UrlSource("accounts", url, None), 3, Begin(), None, Settings())
+    found = await check_database(
+        UrlConnectionFactory("accounts", url, None), 3, BeginOptions(), None, Settings()
+    )
     return {each.subject: each for each in found}
 
 
@@ -163,7 +165,10 @@ async def test_a_vote_names_no_life_of_the_server(database: str) -> None:
     """The server may be started again behind a pooler, and its clients never hear of it."""
     async with pooled(database, "transaction") as url:
         session = await ServerConnection.open(url)
-        assert session.greeting.life and BranchToken.of(5, session.greeting).life == 0
+        assert (
+            session.server_info.incarnation
+            and PostgresBranchToken.from_server(5, session.server_info).incarnation == 0
+        )
         session.close()
 
 

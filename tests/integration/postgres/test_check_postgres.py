@@ -17,15 +17,15 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from syncpoint import Coordinator
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
-from syncpoint.coordinator.operating.checking import check
+from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import embedded, inspection, observation, statements
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.inspection import inspect
-from syncpoint.participants.postgres.slots import RESERVE_SHARE
-from syncpoint.participants.postgres.sources import UrlSource
-from syncpoint.participants.postgres.statements import Begin
+from syncpoint.participants.postgres.inspection import check_database
+from syncpoint.participants.postgres.slots import RESERVE_FRACTION
+from syncpoint.participants.postgres.sources import UrlConnectionFactory
+from syncpoint.participants.postgres.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import new_database, query
 from tests.support.proxy import Proxy
@@ -40,14 +40,14 @@ async def look(
     *,
     pool_size: int = 5,
     beside: Sequence[int] = (),
-    begin: Begin | None = None,
+    begin: BeginOptions | None = None,
     log: LogId | None = LOG,
     settings: Settings | None = None,
 ) -> dict[str, Finding]:
     """The findings by their subjects; whatever is not well says what to do."""
-    source = UrlSource("accounts", url, None)
-    terms = begin or Begin(), log, settings or Settings()
-    found = await inspect(source, pool_size, *terms, beside)
+    source = UrlConnectionFactory("accounts", url, None)
+    terms = begin or BeginOptions(), log, settings or Settings()
+    found = await check_database(source, pool_size, *terms, beside)
     assert len({each.subject for each in found}) == len(found)
     password = psycopg.conninfo.conninfo_to_dict(url).get("password")
     for each in found:
@@ -185,7 +185,7 @@ async def test_a_standby_and_no_slots() -> None:
         assert "SET max_prepared_transactions = 100; then restart" in found["slots"].fix
         server.stop()
         (server._data / "standby.signal").touch()
-        embedded.give_to_server(server._data / "standby.signal")
+        embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
         found = await look(server.url())
     assert wrong(found) == {"primary"} and "name the primary" in found["primary"].fix
@@ -203,7 +203,7 @@ async def test_revoked_rights_and_their_grants(own: str) -> None:
     query(own, found["role"].fix.partition(": ")[2])
     found = await look(url)
     assert wrong(found) == set() and found["role"].level is OK and "branches" in found
-    for function in observation.FOR_OLDER_COPIES:
+    for function in observation.RESTORE_DETECTION_FUNCTIONS:
         query(own, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
     found = await look(url)
     assert found["role"].level is NOTE and "an older copy" in found["role"].message
@@ -214,9 +214,9 @@ async def test_revoked_rights_and_their_grants(own: str) -> None:
 
 def test_every_function_that_is_called_is_asked_for() -> None:
     called = set(re.findall(r"\b(pg_\w+)\(", Path(statements.__file__).read_text()))
-    called |= set(re.findall(r"\b(pg_\w+)\(", statements.LIFE))
+    called |= set(re.findall(r"\b(pg_\w+)\(", statements.INCARNATION))
     behind_views = {"pg_prepared_xact", "pg_stat_get_activity"}
-    assert set(observation.FUNCTIONS) == called | behind_views
+    assert set(observation.REQUIRED_FUNCTIONS) == called | behind_views
 
 
 async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
@@ -279,11 +279,11 @@ async def test_limits_of_connections(fresh: str) -> None:
 
 async def test_databases_of_one_server_share_its_slots(postgres_server: EmbeddedServer) -> None:
     most = int(str(query(postgres_server.url(), "SHOW max_prepared_transactions")[0][0]))
-    usable = most - round(most * RESERVE_SHARE)
+    usable = most - round(most * RESERVE_FRACTION)
     names = ("accounts", "ledger")
     pair = [PostgreSQL(name, new_database(postgres_server), pool_size=1000) for name in names]
     shop = Coordinator("memory:", cluster="shop", participants=pair)
-    found = (await check(shop)).participants
+    found = (await run_checks(shop)).participants
     async with shop:
         assert [each.at_once for each in pair] == [usable // 2] * 2
     told = [each.message for one in found for each in one.findings if each.subject == "slots"]
@@ -324,7 +324,7 @@ async def test_timeouts_that_cut_nothing(fresh: str) -> None:
     query(fresh, "ALTER ROLE patient SET lock_timeout = '5s'")
     query(fresh, "ALTER ROLE patient SET idle_session_timeout = '5s'")
     assert (await look(url, settings=Settings(timeout=5)))["timeouts"].level is OK
-    own = await look(url, begin=Begin(lock_timeout_ms=1000))
+    own = await look(url, begin=BeginOptions(lock_timeout_ms=1000))
     assert own["timeouts"].level is OK and "lock_timeout" not in own
     assert own["idle_session_timeout"].level is OK
     in_url = await look(f"{url}?options=-c%20statement_timeout%3D7000")
@@ -373,7 +373,7 @@ async def test_servers_that_are_away_or_refuse_are_findings(
 async def test_a_server_that_does_not_answer(
     fresh: str, postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inspection, "INSPECTION_SECONDS_MAX", 0.3)
+    monkeypatch.setattr(inspection, "INSPECTION_TIMEOUT", 0.3)
     async with Proxy(postgres_server.port) as proxy:
         proxy.black_hole()
         found = await look(proxy.url(fresh))

@@ -148,7 +148,7 @@ async def test_a_standby(postgres_server: EmbeddedServer) -> None:
     with EmbeddedServer({"hot_standby": "on", "wal_level": "replica"}) as server:
         server.stop()
         (server._data / "standby.signal").touch()
-        embedded.give_to_server(server._data / "standby.signal")
+        embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
         told = await refusal(server.url())
     assert "standby" in told and "primary" in told
@@ -248,7 +248,7 @@ def test_the_embedded_server_restarts_on_its_data_and_its_port() -> None:
             assert query(url, "SELECT DISTINCT balance FROM account") == [(42,)]
         assert query(url, "SHOW fsync") == [("on",)]
         assert query(url, "SHOW listen_addresses") == [("127.0.0.1",)]
-        base = server._folder
+        base = server._directory
         assert base.exists()
     assert not base.exists()
 

@@ -228,7 +228,7 @@ async def test_closed_it_says_how_to_use_it(bank: Bank) -> None:
 async def test_after_a_fork_the_child_is_told_to_open_its_own() -> None:
     coordinator = Coordinator("memory:", cluster="bank", settings=QUICK)
     async with coordinator:
-        coordinator._process = os.getppid()
+        coordinator._fork_generation = os.getppid()
         with pytest.raises(TransactionError, match="before a fork"):
             async with coordinator.transaction():
                 pass

@@ -11,7 +11,7 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.operating.checking import check
+from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_barriers import ROW
@@ -79,7 +79,7 @@ async def test_a_second_name_of_one_of_them_is_still_refused(shards: Shards) -> 
     coordinator = Coordinator("memory:", cluster="bank", participants=participants)
     with pytest.raises(ConfigurationError, match="'second' and 'again' are one resource"):
         await coordinator.open()
-    report = await check(coordinator)
+    report = await run_checks(coordinator)
     told = {
         each.name: [f for f in each.findings if f.subject == "identity"]
         for each in report.participants

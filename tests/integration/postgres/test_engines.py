@@ -141,7 +141,7 @@ async def test_an_engine_that_cannot_connect_is_an_outage_and_never_shows_its_pa
     engine = make(url)
     bank = Bank((database, second_database), (engine, second_database))
     async with bank.coordinator:
-        opened = bank.accounts._open
+        opened = bank.accounts._manager
         assert opened is not None
         opened.pool._close_idle()
 
@@ -250,8 +250,8 @@ with bank.coordinator.blocking.transaction():
         code = 1
         try:
             child(connection)
-            from syncpoint.coordinator.transaction.context import enter
-            enter(None)
+            from syncpoint.coordinator.transaction.context import set_current
+            set_current(None)
             if asynchronous:
                 asyncio.run(child_opens())
             else:

@@ -23,7 +23,7 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.log.base import KeyState, every_record
+from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
 from syncpoint.participants.postgres import fence_table, fences
 from syncpoint.postgres import PostgreSQL
@@ -142,7 +142,9 @@ async def test_a_prepared_branch_of_the_former_holder_ends_first(
     coordinator, accounts = shop.first
     table = fence_table.TABLE
     with psycopg.connect(database) as dead:
-        dead.execute(fence_table.arrive(table, [HeldLock("alice", coordinator.engine().draw())]))
+        dead.execute(
+            fence_table.store_tokens_sql(table, [HeldLock("alice", coordinator.engine().draw())])
+        )
         dead.execute(SET, [50])
         dead.execute("PREPARE TRANSACTION 'of the former holder'")
     async with coordinator.lock("alice") as lock, asyncio.TaskGroup() as tasks:
@@ -195,7 +197,7 @@ async def test_one_database_that_compares_the_token_commits_in_one_phase(
             assert await accounts.connection(lock=lock) is connection
             assert await accounts.connection() is connection
             await connection.execute(SET, [90])
-        assert [each async for each in every_record(coordinator.engine().log)] == []
+        assert [each async for each in scan_all_records(coordinator.engine().log)] == []
         tokens = dict(query(database, "SELECT * FROM syncpoint_fence"))
         assert tokens == lock.tokens
         with pytest.raises(ConfigurationError, match="several names"):

@@ -14,8 +14,8 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import text
 
 from syncpoint import Coordinator, LockLost, LogUnavailable, TransactionAborted
-from syncpoint.coordinator.operating.locks import free, held_locks
-from syncpoint.coordinator.transaction.called import CalledTransaction
+from syncpoint.coordinator.operating.locks import force_release, list_held_locks
+from syncpoint.coordinator.transaction.called import CalleeTransaction
 from syncpoint.participants.postgres import fence_table, fences
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_fences import BALANCE, SET, read, until_somebody_waits
@@ -65,8 +65,8 @@ async def start(schemas, roles):
 
 async def free_as_operator(coordinator):
     engine = coordinator.engine()
-    (view,) = await held_locks(engine.log, engine.members)
-    assert await free(engine.log, view)
+    (view,) = await list_held_locks(engine.log, engine.members)
+    assert await force_release(engine.log, view)
 
 
 def withdraw(coordinator, accounts):
@@ -112,10 +112,10 @@ async def test_called_service_votes_no_after_losing_its_own_lock():
         engine = coordinator.engine()
         with pytest.raises(LockLost):
             async with coordinator.lock("alice") as lock:
-                call = CalledTransaction(engine, engine.draw(), 10)
+                call = CalleeTransaction(engine, engine.generate_id(), 10)
                 call.name_lock(lock)
                 await free_as_operator(coordinator)
-                votes = await call.answer(None)
+                votes = await call.vote(None)
     assert "not held any more" in votes.refusal and votes.retryable
 
 

@@ -131,7 +131,7 @@ def of_limited_role(url: str, connections: int) -> str:
 async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "ONE_MORE_SECONDS", 3600.0)
+    monkeypatch.setattr(room, "GROWTH_INTERVAL", 3600.0)
     accounts = PostgreSQL("accounts", of_limited_role(database, 6))
     settings = Settings(beat_interval=0.05)
     coordinator = Coordinator("memory:", cluster="c", participants=[accounts], settings=settings)
@@ -148,7 +148,7 @@ async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
             assert isinstance(each, TransactionAborted) and each.retryable
             assert "too many connections" in str(each)
         async with asyncio.timeout(20):
-            while coordinator.engine().gate.most > 6:
+            while coordinator.engine().limiter.max_slots > 6:
                 await asyncio.sleep(0)
         await asyncio.gather(*(again() for _ in range(60)))
     assert notes(database) == 120 - len(refused)

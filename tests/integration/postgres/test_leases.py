@@ -14,13 +14,13 @@ from psycopg.rows import dict_row
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
-from syncpoint.coordinator.participant import Binding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.postgres.blocking_lease import BlockingLease
-from syncpoint.participants.postgres.lease import Lease
-from syncpoint.participants.postgres.leased import INSTEAD, Leased
-from syncpoint.participants.postgres.slots import Slots
-from syncpoint.participants.postgres.statements import Begin
+from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
+from syncpoint.participants.postgres.lease import ManagedAsyncConnection
+from syncpoint.participants.postgres.leased import FORBIDDEN_METHOD_HINTS, BaseManagedConnection
+from syncpoint.participants.postgres.slots import PreparedSlots
+from syncpoint.participants.postgres.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import gids, query, sessions
 
@@ -28,9 +28,9 @@ SLOW = "SELECT pg_sleep(60)"
 BALANCES = "SELECT id, balance FROM account ORDER BY id"
 
 
-def bound(participant: PostgreSQL) -> Binding:
-    assert participant._open is not None
-    return participant._open.binding
+def bound(participant: PostgreSQL) -> ParticipantBinding:
+    assert participant._manager is not None
+    return participant._manager.binding
 
 
 async def until(condition: Any, seconds: float = 10.0) -> None:
@@ -119,23 +119,23 @@ async def test_a_connection_that_opens_while_the_transaction_ends_is_refused(
     else:
         assert vote.kind is VoteKind.ABORTED and isinstance(leased, TransactionError)
     await participant.rollback(transaction.branch)
-    assert participant._open is not None
-    assert participant._open.by_branch == {} and participant._open._entries == {}
-    assert participant._open.pool._slots == participant._open.pool.size
+    assert participant._manager is not None
+    assert participant._manager.branches == {} and participant._manager._entries == {}
+    assert participant._manager.pool._free_slots == participant._manager.pool.size
 
 
 async def test_an_ended_branch_cannot_be_begun_again(accounts: PostgreSQL) -> None:
     """A second task that was waiting to open the connection comes too late."""
     async with trial(bound(accounts)) as transaction:
         await accounts.connection()
-    opened = accounts._open
+    opened = accounts._manager
     assert opened is not None
-    work = opened.by_branch[transaction.branch.id]
+    work = opened.branches[transaction.branch.id]
     await accounts.rollback(transaction.branch)
     session = await opened.pool.acquire(transaction.deadline)
     with pytest.raises(TransactionError, match="is over"):
-        await work.begin(session, Begin(), transaction.deadline)
-    assert opened.pool._slots == opened.pool.size
+        await work.begin(session, BeginOptions(), transaction.deadline)
+    assert opened.pool._free_slots == opened.pool.size
 
 
 async def test_a_descriptor_stays_open_until_its_waiter_has_let_go(
@@ -146,8 +146,8 @@ async def test_a_descriptor_stays_open_until_its_waiter_has_let_go(
         connection = await accounts.connection()
         stray = asyncio.create_task(connection.execute(SLOW.encode()))
         await until(lambda: running(database, "pg_sleep"))
-    assert accounts._open is not None
-    accounts._open.by_branch[transaction.branch.id].lose("the test says so")
+    assert accounts._manager is not None
+    accounts._manager.branches[transaction.branch.id].abandon("the test says so")
     assert _state(connection) is psycopg.pq.ConnStatus.OK
     with pytest.raises(TransactionError, match="the test says so"):
         await stray
@@ -455,7 +455,8 @@ async def test_limits_apply_to_each_statement(database: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lease", "base"), [(Lease, AsyncConnection), (BlockingLease, psycopg.Connection)]
+    ("lease", "base"),
+    [(ManagedAsyncConnection, AsyncConnection), (ManagedSyncConnection, psycopg.Connection)],
 )
 def test_a_lease_overrides_what_it_must(lease: type[Any], base: type[Any]) -> None:
     """A new psycopg verb that ends a transaction must be looked at before it is let through."""
@@ -468,17 +469,17 @@ def test_a_lease_overrides_what_it_must(lease: type[Any], base: type[Any]) -> No
         "set_read_only", "tpc_recover", "xid",
     }  # fmt: skip
     exceptions = {name for name in public if name[0].isupper()}
-    handled = vars(lease).keys() | vars(Leased).keys()
+    handled = vars(lease).keys() | vars(BaseManagedConnection).keys()
     for name in public - harmless - exceptions - {"cursor_factory", "server_cursor_factory"}:
         assert name in handled, f"{base.__name__}.{name} is not handled by {lease.__name__}"
-    assert vars(lease).keys() >= INSTEAD.keys()
+    assert vars(lease).keys() >= FORBIDDEN_METHOD_HINTS.keys()
 
 
 async def test_prepares_wait_for_a_slot_until_the_deadline(
     accounts: PostgreSQL, database: str
 ) -> None:
-    assert accounts._open is not None
-    accounts._open.slots = Slots(2)  # one is the reserve, one is ours
+    assert accounts._manager is not None
+    accounts._manager.slots = PreparedSlots(2)  # one is the reserve, one is ours
 
     async def worked(seconds: float, account: str) -> Branch:
         async with trial(bound(accounts), seconds) as transaction:
@@ -503,7 +504,7 @@ async def test_prepares_wait_for_a_slot_until_the_deadline(
     assert gids(database) == [str(second.xid)]
     for branch in (reader, second):
         await accounts.rollback(branch)
-    assert accounts._open.slots.holders() == []
+    assert accounts._manager.slots.holders() == []
 
 
 async def _reader(accounts: PostgreSQL) -> Branch:

@@ -13,10 +13,10 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.stores.operations import Conditional, Put
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.conformance.log_suite import KEY, MEMBER, Place
 from tests.integration.postgres.test_coordinator import Bank
 from tests.support.branches import missing_standby, until
@@ -163,7 +163,7 @@ def replace_server(server, replacement):
 
 def send_heartbeats(url, count):
     """Advance the revision and the WAL position as the heartbeats of other processes do."""
-    place = PostgreSQLPlace.parse(url)
+    place = PostgresURL.parse(url)
     query(
         place.conninfo,
         f"SELECT nextval('{place.schema}.revision') FROM generate_series(1, {count}); "
@@ -174,7 +174,7 @@ def send_heartbeats(url, count):
 
 @pytest.mark.parametrize("replacement", ["promoted standby", "older copy"])
 async def test_pooler_does_not_hide_replaced_server(primary, replacement):
-    schema = PostgreSQLPlace.parse(new_log(primary)).schema
+    schema = PostgresURL.parse(new_log(primary)).schema
     copy = Standby(primary) if replacement == "promoted standby" else BaseBackup(primary)
     settings = {"pool_mode": "transaction", "server_login_retry": "0"}
     with closing(copy), Pgbouncer([primary.url()], settings) as pooler:
@@ -218,10 +218,10 @@ async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):
         await asyncio.to_thread(copy.take)
         query(primary.url(), "SELECT pg_logical_emit_message(true, 'test', repeat('x', 1000000))")
         await log.remember("server", "lost")
-        await members.join(MEMBER, Beat(clock_ms=1, count=1))
+        await members.join(MEMBER, Heartbeat(clock_ms=1, count=1))
         await asyncio.to_thread(replace_server, primary, copy)
         with pytest.raises(LogUnavailable, match="an older copy"):
-            await members.beat(Beat(clock_ms=2, count=2))
+            await members.send_heartbeat(Heartbeat(clock_ms=2, count=2))
         send_heartbeats(url, 1000)
         with pytest.raises(LogUnavailable, match="an older copy"):
             await log.remembered()
@@ -232,7 +232,7 @@ async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):
 
 async def test_lossless_failover_ignores_lost_heartbeats(primary):
     url = f"{new_log(primary)}&failover=lossless"
-    heartbeat = Conditional(then=(Put(b"log/member/one", b""),))
+    heartbeat = KVTransaction(then=(Put(b"log/member/one", b""),))
     with Standby(primary) as standby:
         query(primary.url(), f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
         query(primary.url(), "SELECT pg_reload_conf()")
@@ -266,7 +266,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
 
 async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
     url = new_log(primary)
-    schema = PostgreSQLPlace.parse(url).schema
+    schema = PostgresURL.parse(url).schema
     async with open_place(url) as (log, place):
         decided = place.draw()
         await log.propose(Proposal(decided, COMMIT))
@@ -278,14 +278,14 @@ async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
         os.kill(walwriter, signal.SIGSTOP)
         try:
             for _ in range(40):
-                last = await heartbeats.perform(Conditional(then=(Put(b"log/member/one", b""),)))
+                last = await heartbeats.perform(KVTransaction(then=(Put(b"log/member/one", b""),)))
         finally:
             os.kill(walwriter, signal.SIGKILL)  # the server crashes
         await asyncio.to_thread(primary.stop, "immediate")
         await asyncio.to_thread(primary.start)
         ((revision,),) = query(primary.url(), f"SELECT last_value FROM {schema}.revision")
         assert revision < last.revision
-        await heartbeats.perform(Conditional(then=(Put(b"log/member/one", b""),)))
+        await heartbeats.perform(KVTransaction(then=(Put(b"log/member/one", b""),)))
         await heartbeats.close()
         assert (await log.read(decided)).record.decision == COMMIT
 

@@ -14,15 +14,15 @@ from syncpoint.coordinator import cli
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, TransactionId, Verdict
 from syncpoint.coordinator.postgresql import client
-from syncpoint.coordinator.postgresql.client import PostgreSQL
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.session import Session
-from syncpoint.coordinator.postgresql.statements import Statements, creation
-from syncpoint.coordinator.stores.operations import Conditional, Get, Put
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.postgresql.client import PostgresStore
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.session import StoreSession
+from syncpoint.coordinator.postgresql.statements import StoreSQL, create_tables_sql
+from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import Place
 from tests.support.answered import keeps_what_it_answered
@@ -73,15 +73,15 @@ async def test_of_two_processes_one_decides(url: str) -> None:
         ]
         answers = await asyncio.gather(*asked)
         for ours, theirs in zip(answers[::2], answers[1::2], strict=True):
-            assert isinstance(ours, Stands) and isinstance(theirs, Stands)
-            assert ours.ours is not theirs.ours and ours.record == theirs.record
+            assert isinstance(ours, Recorded) and isinstance(theirs, Recorded)
+            assert ours.created is not theirs.created and ours.record == theirs.record
 
 
 async def test_a_silent_server_is_given_up_in_time(server: EmbeddedServer) -> None:
-    place = PostgreSQLPlace.parse(new_log(server))
-    keys = PostgreSQL(place, request_seconds=0.5)
+    place = PostgresURL.parse(new_log(server))
+    keys = PostgresStore(place, request_seconds=0.5)
     await keys.open()
-    step = Conditional(then=(Put(b"key", b"value"),))
+    step = KVTransaction(then=(Put(b"key", b"value"),))
     await keys.perform(step)
     assert server.process_id is not None
     with psycopg.connect(server.url()) as blocking:
@@ -94,25 +94,27 @@ async def test_a_silent_server_is_given_up_in_time(server: EmbeddedServer) -> No
 
 async def test_a_process_that_stands_still_inside_a_step_holds_nobody_up(url: str) -> None:
     """As one does whose machine was lost: the server waits for the second message of its step."""
-    place = PostgreSQLPlace.parse(url)
-    keys = PostgreSQL(place)
+    place = PostgresURL.parse(url)
+    keys = PostgresStore(place)
     await keys.open()
-    step = Conditional(then=(Put(b"key", b"value"), Put(b"other", b"value")))
+    step = KVTransaction(then=(Put(b"key", b"value"), Put(b"other", b"value")))
     with closing(psycopg.connect(place.conninfo, autocommit=True)) as standing_still:
-        standing_still.execute(Statements(place.schema).hold(touched(step)).encode())
+        standing_still.execute(
+            StoreSQL(place.schema).begin_write(collect_access_set(step)).encode()
+        )
         await keys.perform(step)
     await keys.close()
 
 
 async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedServer) -> None:
     """libpq ends the process that frees a connection while it is read."""
-    place = PostgreSQLPlace.parse(new_log(server))
-    session = await Session.open(place, 5.0)
+    place = PostgresURL.parse(new_log(server))
+    session = await StoreSession.open(place, 5.0)
     with pytest.raises(LogUnavailable, match="no answer within"):
-        await session.ask("SELECT pg_sleep(10)", 0.05)
+        await session.query("SELECT pg_sleep(10)", 0.05)
     session.close()
-    assert not session._raw.closed and session._asking is not None
-    await asyncio.wait({session._asking})
+    assert not session._raw.closed and session._query_task is not None
+    await asyncio.wait({session._query_task})
     await asyncio.sleep(0)
     assert session._raw.closed
 
@@ -120,12 +122,12 @@ async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedSer
 async def test_sessions_that_nobody_needs_are_closed(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys = PostgreSQL(PostgreSQLPlace.parse(url))
+    keys = PostgresStore(PostgresURL.parse(url))
     await keys.open()
     await asyncio.gather(*(keys.get(Get(b"key")) for _ in range(20)))
     assert len(keys._idle) > 1
     monkeypatch.setattr(client, "IDLE_SECONDS", 0.0)
-    for _ in range(client.SESSIONS_MOST):
+    for _ in range(client.MAX_SESSIONS):
         await keys.get(Get(b"key"))
     assert len(keys._idle) == 1
     await keys.close()
@@ -169,7 +171,7 @@ async def test_a_lossless_failover_goes_on(server: EmbeddedServer) -> None:
             await standby.catch_up()
         query(standby.url(), "SELECT pg_promote()")
         async with opened(url.replace(server.url(), standby.url())) as (log, _):
-            assert isinstance(await log.propose(Proposal(undecided, COMMIT)), Stands)
+            assert isinstance(await log.propose(Proposal(undecided, COMMIT)), Recorded)
 
 
 async def test_with_rights_on_its_tables_alone(postgres_server: EmbeddedServer, url: str) -> None:
@@ -181,12 +183,12 @@ async def test_with_rights_on_its_tables_alone(postgres_server: EmbeddedServer, 
         with pytest.raises(ConfigurationError, match="syncpoint log create"):
             await open_log(poor)[0].open()
         with psycopg.connect(admin, autocommit=True) as connection:
-            connection.execute(creation(PostgreSQLPlace.parse(url).schema, "log's role"))
+            connection.execute(create_tables_sql(PostgresURL.parse(url).schema, "log's role"))
         async with opened(poor) as (log, place):
-            assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Stands)
+            assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
             assert await log.forget(10, claims_before_ms=0) == 0
     finally:
-        schema = PostgreSQLPlace.parse(url).schema
+        schema = PostgresURL.parse(url).schema
         query(admin, f"DROP SCHEMA IF EXISTS {schema} CASCADE")
         query(admin, 'DROP ROLE "log\'s role"')
 
@@ -197,7 +199,7 @@ def test_the_commands_make_a_log_and_note_a_restore(
     config = tmp_path / "syncpoint.toml"
     config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
     named = ["--config", str(config)]
-    schema = PostgreSQLPlace.parse(url).schema
+    schema = PostgresURL.parse(url).schema
     assert cli.main(["log", "create", "--sql", "--role", "app", *named]) == 0
     assert f'\nGRANT USAGE ON SCHEMA {schema} TO "app"' in capsys.readouterr().out
     for _ in range(2):
@@ -223,7 +225,7 @@ def test_the_commands_make_a_log_and_note_a_restore(
 async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url: str) -> None:
     """A trigger says what a server says whose disk is full."""
     async with opened(url) as (log, place):
-        schema = PostgreSQLPlace.parse(url).schema
+        schema = PostgresURL.parse(url).schema
         full = "RAISE EXCEPTION 'could not extend file' USING ERRCODE = 'disk_full'"
         with psycopg.connect(postgres_server.url(), autocommit=True) as connection:
             connection.execute(
@@ -237,23 +239,23 @@ async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url:
             with pytest.raises(LogFull, match="make room"):
                 await log.propose(Proposal(place.draw(), COMMIT))
             connection.execute(f"DROP TRIGGER full_disk ON {schema}.log")
-        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Stands)
+        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
 
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
 async def test_behind_a_pooler(mode: str, postgres_server: EmbeddedServer, url: str) -> None:
     with Pgbouncer([postgres_server.url()], {"pool_mode": mode}) as pooler:
         (pooled,) = pooler.urls
-        async with opened(f"{pooled}?schema={PostgreSQLPlace.parse(url).schema}") as (log, place):
+        async with opened(f"{pooled}?schema={PostgresURL.parse(url).schema}") as (log, place):
             answers = [log.propose(Proposal(place.draw(), COMMIT)) for _ in range(100)]
-            assert all(isinstance(each, Stands) for each in await asyncio.gather(*answers))
+            assert all(isinstance(each, Recorded) for each in await asyncio.gather(*answers))
 
 
 async def test_what_check_says(postgres_server: EmbeddedServer, url: str) -> None:
     log, _ = open_log(url)
     before = await log.check(Settings())  # type: ignore[attr-defined]
     assert before.log is None and "the first process that opens it" in str(before.findings)
-    schema = PostgreSQLPlace.parse(url).schema
+    schema = PostgresURL.parse(url).schema
     ((there,),) = query(postgres_server.url(), f"SELECT to_regnamespace('{schema}') IS NOT NULL")
     assert not there
     identity = await log.open()

@@ -12,14 +12,14 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.model import Decision, TransactionId, Verdict
 from syncpoint.coordinator.paxos import statements
-from syncpoint.coordinator.paxos.place import PaxosPlace
+from syncpoint.coordinator.paxos.place import PaxosURL
 from syncpoint.coordinator.paxos.requests import Append
-from syncpoint.coordinator.stores.operations import Conditional, Put
-from syncpoint.coordinator.stores.snapshot import touched
+from syncpoint.coordinator.stores.operations import KVTransaction, Put
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import Place
 from tests.support.copies import BaseBackup, Standby
@@ -38,7 +38,7 @@ def url(paxos: Servers) -> str:
 
 
 def schema_of(url: str) -> str:
-    return PaxosPlace.parse(url).schema
+    return PaxosURL.parse(url).schema
 
 
 @asynccontextmanager
@@ -103,7 +103,7 @@ class Writers:
 
 def primary_of(log: Log, servers: Servers) -> EmbeddedServer:
     assert isinstance(log, PaxosLog)
-    view = log._keys.proposer.view  # type: ignore[union-attr]
+    view = log._client.proposer.view  # type: ignore[union-attr]
     return servers[view.primary]
 
 
@@ -142,12 +142,12 @@ async def test_a_process_that_stands_still_inside_a_step_stops_no_database(
     paxos: Servers, url: str
 ) -> None:
     """It has begun one at the primary, and its machine is lost."""
-    step = Conditional(then=(Put(b"log/key", b"value"),))
+    step = KVTransaction(then=(Put(b"log/key", b"value"),))
     async with written(url) as (writers, log, _):
         assert isinstance(log, PaxosLog)
-        view, primary = log._keys.proposer.view, primary_of(log, paxos)  # type: ignore[union-attr]
-        reserve = statements.Statements(schema_of(url)).reserve(
-            Append(view.ballot, view.known, (step,)), 1, touched(step)
+        view, primary = log._client.proposer.view, primary_of(log, paxos)  # type: ignore[union-attr]
+        reserve = statements.AcceptorSQL(schema_of(url)).reserve(
+            Append(view.ballot, view.known, (step,)), 1, collect_access_set(step)
         )
         with closing(psycopg.connect(primary.url(), autocommit=True)) as standing_still:
             standing_still.execute(reserve.encode())
@@ -293,7 +293,7 @@ async def test_a_member_is_replaced_under_load(
         async with opened(new) as (other, _):
             await asyncio.to_thread(paxos[1].kill)
             answer = await other.propose(Proposal(place.draw(), COMMIT))
-            assert isinstance(answer, Stands), "the new member counts"
+            assert isinstance(answer, Recorded), "the new member counts"
             await asyncio.to_thread(paxos[1].start)
             await writers.go_on()
             await writers.end(other)
@@ -319,7 +319,7 @@ async def test_old_versions_and_deletions_are_dropped(
     paxos: Servers, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A database that was away meanwhile is copied whole."""
-    monkeypatch.setattr(statements, "KEPT", 10)
+    monkeypatch.setattr(statements, "TOMBSTONE_RETENTION_SLOTS", 10)
     async with opened(url) as (log, place):
         await asyncio.to_thread(paxos[2].kill)
         for _ in range(5):
@@ -333,7 +333,9 @@ async def test_old_versions_and_deletions_are_dropped(
         async with Writers(place, log) as writers:
             await writers.go_on(1)
             await until_whole(url, paxos)
-            await writers.go_on(4 * 2 * statements.KEPT)  # four may share a slot
+            await writers.go_on(
+                4 * 2 * statements.TOMBSTONE_RETENTION_SLOTS
+            )  # four may share a slot
         await log.forget(100, claims_before_ms=0)
         deletions = f"SELECT count(*) FROM {schema_of(url)}.entry WHERE value IS NULL"
         for each in paxos:
@@ -366,7 +368,7 @@ async def test_with_rights_on_its_tables_alone(paxos: Servers, url: str) -> None
         await open_log(poor)[0].open()
     for each in paxos:
         with psycopg.connect(each.url(), autocommit=True) as connection:
-            connection.execute(statements.creation(schema, role).encode())
+            connection.execute(statements.create_tables_sql(schema, role).encode())
     async with opened(poor) as (log, place):
-        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Stands)
+        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
         assert await log.forget(10, claims_before_ms=0) == 0

@@ -11,8 +11,8 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.postgresql.statements import creation
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.postgresql.statements import create_tables_sql
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.postgres.test_log_failover import (
     COMMIT,
@@ -38,9 +38,9 @@ def server():
 def restricted_log(server, *revoked):
     """Return the URL of a log whose role has only the grants of `log create --sql`."""
     url = new_log(server)
-    place = PostgreSQLPlace.parse(url)
+    place = PostgresURL.parse(url)
     query(place.conninfo, "CREATE ROLE restricted LOGIN PASSWORD 'restricted'")
-    query(place.conninfo, creation(place.schema, "restricted"))
+    query(place.conninfo, create_tables_sql(place.schema, "restricted"))
     for privilege in revoked:
         query(place.conninfo, f"REVOKE ALL ON {privilege} FROM PUBLIC")
     return f"{url}&failover=lossless&user=restricted&password=restricted"
@@ -90,7 +90,7 @@ async def test_reads_wait_for_standby_without_pg_logical_emit_message(server):
     admin = server.url()
     url = restricted_log(server) + "&application_name=finder"
     functions = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname ~ '^pg_logical_emit'"
-    database = PostgreSQLPlace.parse(url.partition("&failover")[0]).conninfo
+    database = PostgresURL.parse(url.partition("&failover")[0]).conninfo
     for (function,) in query(database, functions):
         query(database, f"REVOKE ALL ON FUNCTION {function} FROM PUBLIC")
     async with open_place(url) as (log, place):
@@ -105,7 +105,7 @@ async def test_reads_wait_for_standby_without_pg_logical_emit_message(server):
 
 async def test_restarts_after_acknowledged_restore_raise_no_further_incident(server):
     """The recovery target stays in the configuration, and a session pooler hides the restarts."""
-    schema = PostgreSQLPlace.parse(new_log(server)).schema
+    schema = PostgresURL.parse(new_log(server)).schema
     settings = {"pool_mode": "session", "server_login_retry": "0"}
     with closing(BaseBackup(server)) as backup, Pgbouncer([server.url()], settings) as pooler:
         url = f"{pooler.urls[0]}?schema={schema}&failover=lossless"

@@ -12,12 +12,12 @@ from syncpoint import Coordinator
 from syncpoint.coordinator import cli, metrics
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.log.postgresql.timelines import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.server.needs import needs
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.server.needs import list_attention_items
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import Place
 from tests.integration.stores.test_rollback import assert_fenced, decide
@@ -102,10 +102,12 @@ def test_log_promotion_is_shown_until_acknowledged(
     async def observe(url, undecided):
         async with Coordinator(url, cluster="shop", participants=[]) as coordinator:
             answer = await coordinator.engine().log.propose(Proposal(undecided, ABORT))
-            assert isinstance(answer, Stands if option else BelowHorizon)
+            assert isinstance(answer, Recorded if option else BelowHorizon)
             state = SimpleNamespace(seen=await coordinator.recover())
             assert metrics._incidents(state) == {("decision log", kind): 1}
-            (need,) = needs(SimpleNamespace(picture=await look(coordinator), parked=())).needs
+            (need,) = list_attention_items(
+                SimpleNamespace(picture=await take_snapshot(coordinator), parked=())
+            ).needs
             assert need.kind == kind
             return need.subject
 

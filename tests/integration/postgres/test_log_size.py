@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import pytest
 
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Proposal, Stands
-from syncpoint.coordinator.log.shared.store import Store
+from syncpoint.coordinator.log.base import Proposal, Recorded
+from syncpoint.coordinator.log.shared.store import LogStore
 from syncpoint.coordinator.model import Claim, Decision, Verdict
-from syncpoint.coordinator.postgresql.place import PostgreSQLPlace
-from syncpoint.coordinator.stores.operations import Found, Get
+from syncpoint.coordinator.postgresql.place import PostgresURL
+from syncpoint.coordinator.stores.operations import Get, GetResult
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.journal_suite import ended, opened
 from tests.conformance.journal_suite_commits import keep
@@ -32,7 +32,7 @@ async def use(url: str) -> None:
     ids = [place.draw() for _ in range(100)]
     commit = Decision(Verdict.COMMIT)
     answers = await asyncio.gather(*(log.propose(Proposal(each, commit)) for each in ids))
-    assert all(isinstance(each, Stands) for each in answers)
+    assert all(isinstance(each, Recorded) for each in answers)
     claim = Claim("key", "order 1")
     await log.propose(Proposal(place.draw(), commit, (claim,)))
     await log.propose(Proposal(ids[0], commit))
@@ -72,16 +72,16 @@ async def check(url: str, servers: Sequence[EmbeddedServer], schema: str, insert
 
 async def test_in_one_database(postgres_server: EmbeddedServer) -> None:
     url = one.new_log(postgres_server)
-    schema = PostgreSQLPlace.parse(url).schema
+    schema = PostgresURL.parse(url).schema
     await check(url, [postgres_server], schema, "log (key, created, modified, value)")
 
 
 async def test_ids_of_sagas_are_counted_once_for_all_that_go(
     postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    counted, read = [], Store.read
+    counted, read = [], LogStore.read
 
-    async def seen(self: Store, *wanted: Get) -> tuple[Found, ...]:
+    async def seen(self: LogStore, *wanted: Get) -> tuple[GetResult, ...]:
         counted.extend(each for each in wanted if each.count_only)
         return await read(self, *wanted)
 
@@ -90,7 +90,7 @@ async def test_ids_of_sagas_are_counted_once_for_all_that_go(
     for number in range(7):
         await ended(place, log, f"order {number}", number)
     assert await log.forget_sagas(10, ended_before_ms=7, keep=keep) == 7
-    monkeypatch.setattr(Store, "read", seen)
+    monkeypatch.setattr(LogStore, "read", seen)
     assert [await log.forget_ids(3, ended_before_ms=7) for _ in range(3)] == [3, 3, 1]
     assert len(counted) == 1
     await place.close()

@@ -18,7 +18,7 @@ from syncpoint import TransactionAborted
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, VoteKind, Xid
 from syncpoint.participants.postgres import votes
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.replies import Reply
+from syncpoint.participants.postgres.replies import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import assert_atomic, crash_at
 from syncpoint.testing import coordinator as make_coordinator
@@ -123,7 +123,7 @@ async def test_a_statement_that_fails(
     [
         (b"COMMIT", votes.RAW_COMMIT),
         (b"COMMIT; BEGIN; INSERT INTO entry (note) VALUES ('more')", votes.RAW_COMMIT),
-        (b"SELECT 1 / 0", votes.FAILED),
+        (b"SELECT 1 / 0", votes.STATEMENT_FAILED),
     ],
 )
 async def test_a_branch_that_cannot_prepare(
@@ -250,15 +250,18 @@ async def test_a_deadline_that_cuts_the_connection_of_a_thread(
 @pytest.mark.parametrize(
     ("reply", "reason"),
     [
-        (Reply("PREPARE TRANSACTION", replication_unconfirmed=True), "no synchronous standby"),
-        (Reply("ROLLBACK"), "had rolled the transaction back already"),
-        (Reply(sqlstate="23505", message=CANARY), "SQLSTATE 23505"),
+        (
+            PostgresReply("PREPARE TRANSACTION", replication_unconfirmed=True),
+            "no synchronous standby",
+        ),
+        (PostgresReply("ROLLBACK"), "had rolled the transaction back already"),
+        (PostgresReply(sqlstate="23505", message=CANARY), "SQLSTATE 23505"),
     ],
 )
-def test_why_a_branch_cannot_commit(reply: Reply, reason: str) -> None:
+def test_why_a_branch_cannot_commit(reply: PostgresReply, reason: str) -> None:
     transaction = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
     xid = Xid(LogId("c" * 16), MemberId("d" * 16), transaction, BranchId("a" * 16))
     with recording() as records:
-        assert votes.no("accounts", xid, reply).kind is VoteKind.ABORTED
+        assert votes.no_vote("accounts", xid, reply).kind is VoteKind.ABORTED
     assert reason in records.one("refused", transaction).reason
     assert CANARY not in records.texts()

@@ -12,7 +12,7 @@ import pytest
 
 from syncpoint import HeuristicOutcome
 from syncpoint.coordinator.engine import recovery
-from syncpoint.coordinator.model import EndingKind, Xid
+from syncpoint.coordinator.model import BranchOutcomeKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.branches import until
 from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, once_at
@@ -70,7 +70,7 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
                 await bank.transfer()
             ((branch, ending),) = raised.value.endings
             assert branch.participant == "accounts"
-            assert ending.kind is EndingKind.HEURISTIC_HAZARD
+            assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
             await until(lambda: "older-copy" in told(caplog))
             incidents = await bank.incidents()
             found = {xid.transaction for each in incidents if (xid := Xid.parse(each.gid))}

@@ -15,9 +15,9 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.model import Decision, Verdict
 from syncpoint.coordinator.participant import Level
-from syncpoint.coordinator.paxos.database import Database
-from syncpoint.coordinator.paxos.place import PaxosPlace
-from syncpoint.coordinator.paxos.requests import Append, Confirm, Look, Promise
+from syncpoint.coordinator.paxos.database import Acceptor
+from syncpoint.coordinator.paxos.place import PaxosURL
+from syncpoint.coordinator.paxos.requests import Append, ConfirmBallot, GetState, Promise
 from tests.integration.postgres.test_log_in_several_databases import opened, schema_of
 from tests.support.paxos import new_log
 from tests.support.pgbouncer import Pgbouncer
@@ -160,14 +160,14 @@ async def test_copy_behind_pooler_refuses_requests_of_open_session(cluster):
     with ExitStack() as stack:
         pooler = stack.enter_context(Pgbouncer([primary.url(name)], {"pool_mode": "transaction"}))
         url = cluster.url.replace(primary.address, pooler[0].address).replace(f"/{name}?", "/d0?")
-        member = Database(PaxosPlace.parse(url).databases[cluster.servers.index(primary)])
+        member = Acceptor(PaxosURL.parse(url).databases[cluster.servers.index(primary)])
         stack.callback(member.close)
-        ballot = (await member.do(Look())).ballot
-        assert await member.do(Append(ballot, 0, ())) is not None
+        ballot = (await member.execute(GetState())).ballot
+        assert await member.execute(Append(ballot, 0, ())) is not None
         sessions = member._reading._session, member._writing._session
         restore()
-        for request in (Confirm(ballot), Append(ballot, 0, ()), Promise(ballot + 1)):
-            assert await member.do(request) is None
+        for request in (ConfirmBallot(ballot), Append(ballot, 0, ()), Promise(ballot + 1)):
+            assert await member.execute(request) is None
             assert member.failure is None
         assert (member._reading._session, member._writing._session) == sessions
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.model import FINISHED, Branch, Ending, Verdict, Vote, VoteKind
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Verdict, Vote, VoteKind
 from syncpoint.participants.conformance import TrialTransaction, binding, trial
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
@@ -40,13 +40,13 @@ async def proxied(proxy: Proxy, database: str) -> AsyncIterator[PostgreSQL]:
 
 async def work(participant: PostgreSQL, seconds: float = 30.0) -> TrialTransaction:
     """A transaction that wrote something and awaits its end."""
-    assert participant._open is not None
-    async with trial(participant._open.binding, seconds) as transaction:
+    assert participant._manager is not None
+    async with trial(participant._manager.binding, seconds) as transaction:
         await (await participant.connection()).execute(UPDATE.encode())
     return transaction
 
 
-async def until_ended(end: Callable[[], Awaitable[Ending]]) -> Ending:
+async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
     """Repeat as the engine does."""
     async with asyncio.timeout(20):
         while True:
@@ -152,7 +152,7 @@ async def test_one_phase_commit_that_never_arrived_is_not_waited_for_for_ever(
     proxied: PostgreSQL, proxy: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server's session idles in its transaction: it has to be told to end."""
-    monkeypatch.setattr("syncpoint.participants.postgres.work.ANSWER_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("syncpoint.participants.postgres.work.RESPONSE_TIMEOUT", 0.1)
     transaction = await work(proxied, seconds=1)
     proxy.on(b"COMMIT", Fault.BLACK_HOLE)
     async with asyncio.timeout(10):
@@ -189,8 +189,8 @@ async def test_a_killed_server_keeps_the_promise(
         await accounts.commit(branch)
     with pytest.raises(DatabaseUnavailable):
         await accounts.recover()
-    assert accounts._open is not None
-    async with trial(accounts._open.binding):
+    assert accounts._manager is not None
+    async with trial(accounts._manager.binding):
         with pytest.raises(TransactionAborted, match="cannot be reached") as caught:
             await accounts.connection()
     assert caught.value.retryable
@@ -206,10 +206,10 @@ async def test_one_dead_connection_betrays_all_that_are_as_old(
     """After a restart one attempt fails, not one for each pooled connection."""
     transaction = await work(accounts)
     branch = with_token(transaction, await accounts.prepare(transaction.branch.xid))
-    assert accounts._open is not None
+    assert accounts._manager is not None
     readers = []
     for _ in range(3):
-        async with trial(accounts._open.binding) as reader:
+        async with trial(accounts._manager.binding) as reader:
             await (await accounts.connection()).execute("SELECT 1")
         readers.append(reader)
     for reader in readers:
@@ -252,8 +252,8 @@ async def test_a_shutdown_during_the_work_is_a_definite_no(
 async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
     proxied: PostgreSQL, proxy: Proxy
 ) -> None:
-    assert proxied._open is not None
-    async with trial(proxied._open.binding, seconds=1) as transaction:
+    assert proxied._manager is not None
+    async with trial(proxied._manager.binding, seconds=1) as transaction:
         connection = await proxied.connection()
         proxy.black_hole()
         began = time.monotonic()
@@ -271,8 +271,8 @@ async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
 async def test_the_users_exception_survives_a_savepoint_on_a_dead_connection(
     proxied: PostgreSQL, proxy: Proxy
 ) -> None:
-    assert proxied._open is not None
-    async with trial(proxied._open.binding, seconds=1) as transaction:
+    assert proxied._manager is not None
+    async with trial(proxied._manager.binding, seconds=1) as transaction:
         connection = await proxied.connection()
         began = time.monotonic()
         with pytest.raises(ZeroDivisionError):
@@ -306,8 +306,8 @@ async def test_the_server_itself_drops_a_session_that_vanished(
     participant = PostgreSQL("accounts", database)
     await participant.open(binding())
     try:
-        assert participant._open is not None
-        async with trial(participant._open.binding, seconds=5) as transaction:
+        assert participant._manager is not None
+        async with trial(participant._manager.binding, seconds=5) as transaction:
             cursor = await (await participant.connection()).execute(
                 "SELECT setting::int FROM pg_settings "
                 "WHERE name = 'idle_in_transaction_session_timeout'"

@@ -16,7 +16,7 @@ from psycopg_pool import NullConnectionPool
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.participants.postgres import psycopg_compat
 from syncpoint.participants.postgres.psycopg_objects import begin_statement
-from syncpoint.participants.postgres.tidying import Tidying
+from syncpoint.participants.postgres.tidying import SessionResetPlan
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, PROCESS, STATE, WRITE, Shop
 from tests.support.changed_psycopg import ROOT, environment_with_renamed_internals
@@ -48,14 +48,14 @@ async def test_installed_psycopg_passes_verification(urls, caplog):
 @pytest.mark.parametrize(("ending", "expected"), [("committed", "usual"), ("prepared", "brief")])
 async def test_repeated_statements_skip_thorough_reset(urls, monkeypatch, ending, expected):
     resets = []
-    choose = Tidying.rest_of
+    choose = SessionResetPlan.step_after
 
     def record(tidying, statement, **options):
         reset = choose(tidying, statement, **options)
         resets.extend(n for n in ("thorough", "usual", "brief") if getattr(tidying, n) is reset)
         return reset
 
-    monkeypatch.setattr(Tidying, "rest_of", record)
+    monkeypatch.setattr(SessionResetPlan, "step_after", record)
     shop = Shop(urls)
     # A second ledger session would see the statement for the first time.
     shop.ledger = PostgreSQL("ledger", urls[1], pool_size=1)

@@ -8,11 +8,11 @@ import pytest
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.replies import (
-    Meaning,
-    Reply,
-    read_commit,
-    read_finish,
-    read_prepare,
+    PostgresReply,
+    ResponseClass,
+    classify_commit,
+    classify_completion,
+    classify_prepare,
 )
 from tests.integration.postgres.planted_misreadings import MISREADINGS
 from tests.integration.postgres.reply_rows import PREPARE
@@ -42,17 +42,27 @@ async def test_the_table_finds(
 
 
 def test_what_no_row_can_produce() -> None:
-    assert read_prepare(Reply(tag="PREPARE TRANSACTION", connected=False)) is Meaning.IN_DOUBT
-    assert read_prepare(Reply(sqlstate="53200", connected=False)) is Meaning.IN_DOUBT
-    assert read_commit(Reply(tag="COMMIT", connected=False)) is Meaning.IN_DOUBT
+    assert (
+        classify_prepare(PostgresReply(tag="PREPARE TRANSACTION", connected=False))
+        is ResponseClass.IN_DOUBT
+    )
+    assert (
+        classify_prepare(PostgresReply(sqlstate="53200", connected=False)) is ResponseClass.IN_DOUBT
+    )
+    assert classify_commit(PostgresReply(tag="COMMIT", connected=False)) is ResponseClass.IN_DOUBT
     for verb in ("COMMIT PREPARED", "ROLLBACK PREPARED"):
         for sqlstate in ("40001", "40P01", "55P03", "53100", "53200", "58030"):
-            assert read_finish(Reply(sqlstate=sqlstate), verb) is Meaning.SOON
-        assert read_finish(Reply(sqlstate="42704", connected=False), verb) is Meaning.SOON
+            assert (
+                classify_completion(PostgresReply(sqlstate=sqlstate), verb) is ResponseClass.RETRY
+            )
+        assert (
+            classify_completion(PostgresReply(sqlstate="42704", connected=False), verb)
+            is ResponseClass.RETRY
+        )
 
 
 def test_tags_that_no_server_gives_are_bugs() -> None:
-    assert read_prepare(Reply(tag="COMMIT")) is Meaning.BUG
-    assert read_commit(Reply(tag="BEGIN")) is Meaning.BUG
+    assert classify_prepare(PostgresReply(tag="COMMIT")) is ResponseClass.UNEXPECTED
+    assert classify_commit(PostgresReply(tag="BEGIN")) is ResponseClass.UNEXPECTED
     for verb in ("COMMIT PREPARED", "ROLLBACK PREPARED"):
-        assert read_finish(Reply(tag="ROLLBACK"), verb) is Meaning.BUG
+        assert classify_completion(PostgresReply(tag="ROLLBACK"), verb) is ResponseClass.UNEXPECTED

@@ -16,7 +16,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.channel import Channel
+from syncpoint.participants.postgres.channel import SocketChannel
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
 from tests.support.postgres import query
@@ -154,7 +154,7 @@ async def test_a_session_costs_no_round_trip_of_its_own(
 ) -> None:
     # By context: a sweep that happens to run meanwhile is nobody's cost.
     exchanges: ContextVar[list[None] | None] = ContextVar("exchanges", default=None)
-    original = Channel._expect
+    original = SocketChannel._await_response
 
     def counted(*args: Any) -> None:
         if (mine := exchanges.get()) is not None:
@@ -181,7 +181,7 @@ async def test_a_session_costs_no_round_trip_of_its_own(
         await shop.accounts.session()
         await (await shop.accounts.connection()).execute("UPDATE author SET name = name")
 
-    monkeypatch.setattr(Channel, "_expect", counted)
+    monkeypatch.setattr(SocketChannel, "_await_response", counted)
     costs = [await cost(work) for work in (with_connection, with_session, with_idle_session)]
     assert costs == [costs[0]] * 3 and costs[0] > 2
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from syncpoint.coordinator.model import Branch, VoteKind
 from syncpoint.participants.conformance import trial
-from syncpoint.participants.postgres.slots import Slots
+from syncpoint.participants.postgres.slots import PreparedSlots
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
 
 async def _prepared(accounts: PostgreSQL, account: str) -> Branch:
-    assert accounts._open is not None
-    async with trial(accounts._open.binding) as transaction:
+    assert accounts._manager is not None
+    async with trial(accounts._manager.binding) as transaction:
         await (await accounts.connection()).execute(
             "UPDATE account SET balance = 1 WHERE id = %s", (account,)
         )
@@ -23,9 +23,9 @@ async def _prepared(accounts: PostgreSQL, account: str) -> Branch:
 async def test_who_waits_gets_the_slot_of_a_branch_that_others_have_ended(
     accounts: PostgreSQL, database: str
 ) -> None:
-    opened = accounts._open
+    opened = accounts._manager
     assert opened is not None
-    opened.slots = Slots(2, look=opened.recover)  # one is the reserve, one is ours
+    opened.slots = PreparedSlots(2, poll=opened.recover)  # one is the reserve, one is ours
     first = await _prepared(accounts, "alice")
     query(database, f"COMMIT PREPARED '{first.xid}'")
     second = await _prepared(accounts, "bob")

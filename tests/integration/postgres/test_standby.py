@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import HeuristicOutcome, Status, TransactionAborted
-from syncpoint.coordinator.model import EndingKind, Outcome
+from syncpoint.coordinator.model import BranchOutcomeKind, Outcome
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.branches import end_the_wait, until, waiting
 from tests.support.confirmations import confirming
@@ -117,7 +117,7 @@ async def test_an_asynchronous_standby_promoted_in_doubt_may_lose_the_branch(pai
     error = raised.value
     assert error.outcome is Outcome.COMMITTED
     ((branch, ending),) = error.endings
-    assert branch.participant == "accounts" and ending.kind is EndingKind.HEURISTIC_HAZARD
+    assert branch.participant == "accounts" and ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
     assert "pg_xact_status" in ending.evidence and "timeline 1 to 2" in ending.evidence
     assert pair.bank.balances() == (100, 130)
     (incident,) = await pair.bank.incidents()
@@ -160,6 +160,6 @@ async def test_a_person_who_rolls_back_what_is_decided_is_told_about(
         ((branch, ending),) = raised.value.endings
         assert branch.participant == "accounts" and "is aborted" in ending.evidence
         (incident,) = await bank.incidents()
-        assert incident.kind is EndingKind.HEURISTIC_ROLLBACK
+        assert incident.kind is BranchOutcomeKind.HEURISTIC_ROLLBACK
         assert incident.gid == str(branch.xid)
     assert bank.balances() == (100, 130)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import psycopg
 import pytest
 
-from syncpoint.coordinator.barrier import OperationOver
+from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.model import FINISHED, Verdict
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import replication
@@ -153,5 +153,5 @@ async def test_barrier_row_is_not_trusted_while_unconfirmed(quiet, database: str
                 await task
             assert raised.type is DatabaseUnavailable or quiet.barriers.is_outage(raised.value)
     assert await quiet.barriers.close(ROW) == b"took 1"
-    with pytest.raises(OperationOver):
+    with pytest.raises(OperationAlreadyFinished):
         await asyncio.to_thread(repeat_blocking)

@@ -15,9 +15,9 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Branch, BranchId, LogId, MemberId, TransactionId, Xid
-from syncpoint.coordinator.participant import ShowsWaiters, Waiter
+from syncpoint.coordinator.participant import BlockedSession, BlockedSessionReporter
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.waiting import Queued, _line
+from syncpoint.participants.postgres.waiting import LockWaitRow, _blocked_by
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
 from tests.support.left import leave
@@ -84,14 +84,14 @@ def prepared(url: str, *branches: tuple[Branch, tuple[str, ...]]) -> Iterator[Se
             query(url, f"ROLLBACK PREPARED '{each.xid}'")
 
 
-def ask(url: str, *branches: Branch) -> list[Waiter]:
+def ask(url: str, *branches: Branch) -> list[BlockedSession]:
     """What a participant says, which need not be open."""
     participant = PostgreSQL("accounts", url)
-    assert isinstance(participant, ShowsWaiters)
+    assert isinstance(participant, BlockedSessionReporter)
     return list(asyncio.run(participant.waiting(branches)))
 
 
-def line(waiters: list[Waiter]) -> dict[int, int | None]:
+def line(waiters: list[BlockedSession]) -> dict[int, int | None]:
     """Each session, and whom it stands behind."""
     return {each.session: each.behind for each in waiters}
 
@@ -213,13 +213,13 @@ def test_a_queue_that_bites_its_tail_comes_to_an_end() -> None:
     gid = str(branch(1).xid)
     held = [(gid, "ExclusiveLock")]
     queue = [
-        Queued(1, "ShareLock", [0, 3], 3.0, "one", held),
-        Queued(2, "ShareLock", [1, 2], 2.0, "two"),
-        Queued(3, "ShareLock", [2], 1.0, "three"),
-        Queued(4, "ShareLock", [9], 1.0, "four"),
-        Queued(5, "SIReadLock", [0], 1.0, "five", held),
+        LockWaitRow(1, "ShareLock", [0, 3], 3.0, "one", held),
+        LockWaitRow(2, "ShareLock", [1, 2], 2.0, "two"),
+        LockWaitRow(3, "ShareLock", [2], 1.0, "three"),
+        LockWaitRow(4, "ShareLock", [9], 1.0, "four"),
+        LockWaitRow(5, "SIReadLock", [0], 1.0, "five", held),
     ]
-    assert line(list(_line(queue, gid, branch(1).id))) == {1: None, 2: 1, 3: 2}
+    assert line(list(_blocked_by(queue, gid, branch(1).id))) == {1: None, 2: 1, 3: 2}
 
 
 def test_show_tells_whom_it_blocks(
@@ -259,7 +259,7 @@ def test_show_goes_on_where_a_participant_cannot_tell(
 ) -> None:
     (xid,) = leave(config, stage.ledger, account=ACCOUNT)
 
-    async def refused(*_: object) -> list[Waiter]:
+    async def refused(*_: object) -> list[BlockedSession]:
         raise DatabaseUnavailable("too many connections")
 
     monkeypatch.setattr(PostgreSQL, "waiting", refused)

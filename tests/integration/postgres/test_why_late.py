@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
-from syncpoint.participants.postgres.replies import Reply
-from syncpoint.participants.postgres.waiting import what_holds_up
+from syncpoint.participants.postgres.replies import PostgresReply
+from syncpoint.participants.postgres.waiting import describe_wait
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import sqlalchemy_url
 from tests.support.pgbouncer import Pgbouncer
@@ -228,8 +228,8 @@ def test_a_loop_that_stood_still_while_the_server_had_answered(database: str) ->
 
 
 async def test_a_server_that_does_not_answer() -> None:
-    async def silent(question: bytes) -> Reply:
+    async def silent(question: bytes) -> PostgresReply:
         return await asyncio.get_running_loop().create_future()
 
-    told = await what_holds_up("accounts", "SELECT\n  1", 4711, silent, 0.01, {})
+    told = await describe_wait("accounts", "SELECT\n  1", 4711, silent, 0.01, {})
     assert told == "accounts was still at work on `SELECT 1`, and did not tell why"

@@ -12,10 +12,10 @@ import psycopg
 import pytest
 
 from syncpoint import ConfigurationError
-from syncpoint.coordinator.model import FINISHED, EndingKind, Verdict, VoteKind
+from syncpoint.coordinator.model import FINISHED, BranchOutcomeKind, Verdict, VoteKind
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.statements import BranchToken
+from syncpoint.participants.postgres.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
 from tests.support.branches import BALANCE, UPDATE, until, until_ended, vote_after, work
@@ -89,7 +89,7 @@ async def until_pooler_reconnects(participant: PostgreSQL) -> None:
 
     def answers() -> bool:
         with suppress(psycopg.OperationalError):
-            return bool(query(participant._source.location.conninfo, "SELECT 1"))
+            return bool(query(participant._factory.dsn.conninfo, "SELECT 1"))
         return False
 
     await asyncio.to_thread(wait_until, answers)
@@ -147,11 +147,11 @@ async def test_phase_two_reports_restore_that_a_checkpoint_hides(
     async with opened(server, route) as (participant, proxy):
         with BaseBackup(server) as copy:
             branch, _ = await vote_after(participant, UPDATE)
-            commit_xids_through(copy, BranchToken.decode(branch.token).xid8)
+            commit_xids_through(copy, PostgresBranchToken.decode(branch.token).xid8)
             query(copy.url(), "CHECKPOINT")
             proxy.lead_to(copy.port)
             ending = await until_ended(lambda: participant.commit(branch))
-    assert ending.kind is EndingKind.HEURISTIC_HAZARD and "from a backup" in ending.evidence
+    assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "from a backup" in ending.evidence
 
 
 async def test_phase_two_trusts_prepared_xid_after_crash(server: EmbeddedServer) -> None:
@@ -174,7 +174,7 @@ async def test_pooler_switch_to_promoted_standby_is_recorded_in_vote(
             proxy.lead_to(standby.port)
             await until_pooler_reconnects(participant)
             branch, _ = await vote_after(participant, UPDATE)
-            assert BranchToken.decode(branch.token).timeline == 2
+            assert PostgresBranchToken.decode(branch.token).timeline == 2
             query(standby.url(DATABASE), f"COMMIT PREPARED '{branch.xid}'")
             assert await participant.commit(branch) == FINISHED
 

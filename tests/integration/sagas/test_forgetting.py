@@ -15,7 +15,7 @@ from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.participants.postgres.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.forgetting import AT_ONCE, Forgotten, forget_sagas
+from syncpoint.saga.forgetting import PURGE_BATCH_SIZE, SagaPurgeResult, purge_sagas
 from tests.support.postgres import query
 
 DAY_MS = 86_400_000
@@ -42,11 +42,11 @@ async def test_what_has_ended_long_ago_is_forgotten_everywhere(
         await begin(journal, accounts, [old, long, late])
         for run in (old, late):
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
-        assert await forget_sagas(coordinator, journal) == Forgotten(2, {})
+        assert await purge_sagas(coordinator, journal) == SagaPurgeResult(2, {})
         assert rows(database) == [long, late], "a long saga holds up the rows of later ones"
         assert await accounts.barriers.close(BarrierRow(long, "book", "step")) is None
         await journal.append(long, 0, b"done", ended_ms=now_ms() - DAY_MS - 1)
-        assert await forget_sagas(coordinator, journal) == Forgotten(1, {})
+        assert await purge_sagas(coordinator, journal) == SagaPurgeResult(1, {})
         assert rows(database) == []
         with pytest.raises(TransactionError, match="forgotten"):
             await accounts.barriers.close(BarrierRow(late, "book", "step"))
@@ -61,17 +61,17 @@ async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
     async with Coordinator(url, cluster="shop", participants=[accounts]) as coordinator:
         journal = cast(Journal, coordinator.engine().log)
         await accounts.barriers.create()
-        runs = [RunId(id_floor(now_ms() - 2 * DAY_MS + n)) for n in range(AT_ONCE + 5)]
+        runs = [RunId(id_floor(now_ms() - 2 * DAY_MS + n)) for n in range(PURGE_BATCH_SIZE + 5)]
         await begin(journal, accounts, runs)
         for run in runs:
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
         query(database, f"ALTER TABLE {TABLE} RENAME TO away")
         query(database, f"CREATE VIEW {TABLE} AS SELECT * FROM away WHERE 1 / 0 = 1")
-        found = await forget_sagas(coordinator, journal)
-        assert found.sagas == len(runs) and list(found.left) == ["accounts"]
+        found = await purge_sagas(coordinator, journal)
+        assert found.sagas == len(runs) and list(found.errors) == ["accounts"]
         query(database, f"DROP VIEW {TABLE}")
         query(database, f"ALTER TABLE away RENAME TO {TABLE}")
-        assert await forget_sagas(coordinator, journal) == Forgotten(0, {})
+        assert await purge_sagas(coordinator, journal) == SagaPurgeResult(0, {})
     assert rows(database) == []
 
 

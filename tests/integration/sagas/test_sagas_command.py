@@ -17,31 +17,31 @@ from syncpoint.coordinator.commands import saga_list
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.texts import visible
+from syncpoint.coordinator.texts import escape_text
 from syncpoint.saga import codec
 from syncpoint.saga.model import (
-    Awaited,
+    AttemptFailed,
     CancelRequested,
-    Cause,
-    Compensating,
+    CompensationCause,
     CompensationEnded,
+    CompensationSkipped,
     CompensationStarted,
     DeclaredError,
-    Done,
-    Ended,
-    Failed,
-    Operation,
-    Parked,
-    Progress,
-    Resting,
-    Resumed,
-    Skipped,
-    State,
+    EventAwaited,
+    OperationKind,
+    ProgressReported,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    StepEnded,
     StepFailure,
     StepId,
 )
 from syncpoint.saga.protocol import DEADLINE
-from syncpoint.saga.raised import Declared
+from syncpoint.saga.raised import DeclaredErrorCodec
 from tests.support.saga_journals import JournalFile, returned, started
 from tests.support.stage import make_log
 
@@ -77,12 +77,12 @@ def sagas(journals: JournalFile, capsys: pytest.CaptureFixture[str]) -> Told:
     return Told(journals, capsys)
 
 
-def ended(step: StepId = RESERVE) -> Ended:
-    return Ended(step, returned(), now_ms())
+def ended(step: StepId = RESERVE) -> StepEnded:
+    return StepEnded(step, returned(), now_ms())
 
 
-def failed(step: StepId, operation: Operation = Operation.STEP) -> Failed:
-    return Failed(step, operation, StepFailure("OSError", "no answer"))
+def failed(step: StepId, operation: OperationKind = OperationKind.STEP) -> AttemptFailed:
+    return AttemptFailed(step, operation, StepFailure("OSError", "no answer"))
 
 
 def test_nothing_to_show(sagas: Told, journals: JournalFile) -> None:
@@ -115,12 +115,15 @@ def test_an_id_fakes_no_line_and_moves_nothing(sagas: Told, journals: JournalFil
     odd = "a\n[red]:bug:\x1b[2K\u202eb\u2028it's"
     failure = StepFailure("OSError", "no\n answer\x9b1A")
     journals.write(
-        odd, started("reserve"), Failed(RESERVE, Operation.STEP, failure), Parked("\x07")
+        odd,
+        started("reserve"),
+        AttemptFailed(RESERVE, OperationKind.STEP, failure),
+        SagaParked("\x07"),
     )
     shown = r"a\n[red]:bug:\x1b[2K\u202eb\u2028it's"
     assert sagas.json("list")["sagas"][0]["saga"] == odd
     assert sagas("list") == 0 and shown in sagas.output
-    assert visible(sagas.output.replace("\n", "")) == sagas.output.replace("\n", "")
+    assert escape_text(sagas.output.replace("\n", "")) == sagas.output.replace("\n", "")
     assert sagas("show", odd) == 0
     assert f" {shown}\n" in sagas.output and r"OSError: no answer\u009b1A" in sagas.output
     (line, *_) = [each for each in sagas.output.splitlines() if "sagas resume" in each]
@@ -137,8 +140,8 @@ def test_an_id_fakes_no_line_and_moves_nothing(sagas: Told, journals: JournalFil
 def test_a_list_reads_the_journals_that_it_shows(
     sagas: Told, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saga_list, "ROWS_MAX", 2)
-    monkeypatch.setattr("syncpoint.coordinator.operating.sagas.JOURNALS_AT_ONCE", 2)
+    monkeypatch.setattr(saga_list, "MAX_ROWS", 2)
+    monkeypatch.setattr("syncpoint.coordinator.operating.sagas.MAX_CONCURRENT_READS", 2)
     read, entries = [], SQLiteLog.entries
 
     async def counted(self: SQLiteLog, run: RunId, first: int, limit: int) -> Sequence[bytes]:
@@ -157,8 +160,8 @@ def test_a_list_reads_the_journals_that_it_shows(
 
 def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
     journals.write("one", started("reserve"))
-    journals.write("two", started("reserve"), ended(), Done(State.COMPLETED, b'"r-1"'))
-    journals.write("three", started("reserve"), Parked("the saga function has changed"))
+    journals.write("two", started("reserve"), ended(), SagaFinished(SagaState.COMPLETED, b'"r-1"'))
+    journals.write("three", started("reserve"), SagaParked("the saga function has changed"))
 
     def ids(*arguments: str) -> list[str]:
         return [each["saga"] for each in sagas.json("list", *arguments)["sagas"]]
@@ -168,9 +171,9 @@ def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
     assert ids("--state", "completed") == ["two"]
     assert sagas("list", "--state", "COMPLETED") == 0, "as it is shown"
     assert "owner" not in sagas.output.replace("state, owner", "")
-    back = (Compensating(Cause("E", "e")), CompensationStarted(RESERVE, b'"r-1"'))
-    journals.write("four", (started("reserve"), ended()), back, Parked("it failed", RESERVE))
-    journals.write("five", started("reserve"), Done(State.FAILED_TO_COMPENSATE))
+    back = (SagaCompensating(CompensationCause("E", "e")), CompensationStarted(RESERVE, b'"r-1"'))
+    journals.write("four", (started("reserve"), ended()), back, SagaParked("it failed", RESERVE))
+    journals.write("five", started("reserve"), SagaFinished(SagaState.FAILED_TO_COMPENSATE))
     assert ids("--state", "parked") == ["three", "four"]
     assert ids("--state", "failed-to-compensate") == ["four", "five"]
     assert sagas("list", "--state", "sleeping") == 2
@@ -179,9 +182,11 @@ def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
 
 def test_what_a_saga_waits_for_and_what_was_sent(sagas: Told, journals: JournalFile) -> None:
     until = 1_900_000_000_000
-    waits = (Awaited(StepId("event:approved:0"), "approved"), Resting(("approved",), until))
-    journals.write("order-42", (started("reserve"), ended()), (Progress(b'"packed"'), *waits))
-    journals.write("order-43", Resting((), until))
+    waits = (EventAwaited(StepId("event:approved:0"), "approved"), SagaIdle(("approved",), until))
+    journals.write(
+        "order-42", (started("reserve"), ended()), (ProgressReported(b'"packed"'), *waits)
+    )
+    journals.write("order-43", SagaIdle((), until))
     first, second = sagas.json("list")["sagas"]
     assert first["doing"] == ["waits for event approved until 2030-03-17 17:46:40 UTC"]
     assert (first["awaits"], first["until_ms"]) == (["approved"], until)
@@ -204,7 +209,9 @@ def test_what_a_saga_waits_for_and_what_was_sent(sagas: Told, journals: JournalF
     assert '{"by": "ada"}, by' in sagas.output and "not asked for yet" in sagas.output
     events = sagas.json("show", "order-42")["events"]
     assert [each["value"] for each in events] == [{"by": "ada"}, "come early"]
-    journals.write("order-45", started("reserve"), ended(), Done(State.COMPLETED, b"null"))
+    journals.write(
+        "order-45", started("reserve"), ended(), SagaFinished(SagaState.COMPLETED, b"null")
+    )
     assert sagas("send", "order-45", "approved") == 4
     assert "order-45 has ended, COMPLETED: it takes no events" in sagas.errors
 
@@ -218,16 +225,19 @@ def test_a_saga_that_takes_too_long_past_its_pivot(sagas: Told, journals: Journa
 
 
 def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
-    declared = Declared([KeyError], "charge()").encode(KeyError("no funds"))
+    declared = DeclaredErrorCodec([KeyError], "charge()").encode(KeyError("no funds"))
     journals.write(
         "order-42",
         started("reserve"),
         failed(RESERVE),
         (ended(), started("charge", harmless=True)),
-        Ended(CHARGE, DeclaredError(declared), now_ms()),
-        (Compensating(Cause("KeyError", "'no funds'")), CompensationStarted(RESERVE, b'"r-1"')),
-        failed(RESERVE, Operation.COMPENSATION),
-        (CompensationEnded(RESERVE), Done(State.COMPENSATED)),
+        StepEnded(CHARGE, DeclaredError(declared), now_ms()),
+        (
+            SagaCompensating(CompensationCause("KeyError", "'no funds'")),
+            CompensationStarted(RESERVE, b'"r-1"'),
+        ),
+        failed(RESERVE, OperationKind.COMPENSATION),
+        (CompensationEnded(RESERVE), SagaFinished(SagaState.COMPENSATED)),
     )
     assert sagas("show", "order-42") == 0
     told = " ".join(sagas.output.split())
@@ -253,7 +263,7 @@ def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
 
 
 def test_a_step_that_is_undone_does_not_run(sagas: Told, journals: JournalFile) -> None:
-    back = (Compensating(Cause("E", "e")), CompensationStarted(RESERVE, None))
+    back = (SagaCompensating(CompensationCause("E", "e")), CompensationStarted(RESERVE, None))
     journals.write("order-42", started("reserve"), back)
     (view,) = sagas.json("list")["sagas"]
     assert view["doing"] == ["undo reserve"]
@@ -276,11 +286,11 @@ def test_cancelling(sagas: Told, journals: JournalFile) -> None:
     ("events", "verb", "code", "why"),
     [
         ([started("pay", pivot=True)], "cancel", 4, "has begun its pivot, pay"),
-        ([started("pay", pivot=True), Parked("a bug")], "compensate", 4, "has begun its pivot"),
-        ([Done(State.COMPLETED, b"1")], "cancel", 4, "has ended: COMPLETED"),
-        ([Done(State.COMPENSATED)], "cancel", 0, "has ended: COMPENSATED"),
-        ([Compensating(Cause("E", "e"))], "cancel", 0, "is going back already"),
-        ([Parked("it has changed")], "cancel", 4, "is parked (it has changed)"),
+        ([started("pay", pivot=True), SagaParked("a bug")], "compensate", 4, "has begun its pivot"),
+        ([SagaFinished(SagaState.COMPLETED, b"1")], "cancel", 4, "has ended: COMPLETED"),
+        ([SagaFinished(SagaState.COMPENSATED)], "cancel", 0, "has ended: COMPENSATED"),
+        ([SagaCompensating(CompensationCause("E", "e"))], "cancel", 0, "is going back already"),
+        ([SagaParked("it has changed")], "cancel", 4, "is parked (it has changed)"),
         ([started("reserve")], "compensate", 4, "is not parked: `cancel` asks"),
         ([started("reserve")], "resume", 0, "is not parked: there is nothing"),
     ],
@@ -296,7 +306,7 @@ def test_what_cannot_be_had_is_told(
 
 
 def test_a_parked_saga(sagas: Told, journals: JournalFile) -> None:
-    journals.write("order-42", started("reserve"), Parked("the saga function has changed"))
+    journals.write("order-42", started("reserve"), SagaParked("the saga function has changed"))
     shown = sagas.json("show", "order-42")
     assert shown["parked"] == "the saga function has changed"
     assert shown["commands"] == [
@@ -304,31 +314,31 @@ def test_a_parked_saga(sagas: Told, journals: JournalFile) -> None:
         "syncpoint sagas compensate order-42 --reason TEXT",
     ]
     assert sagas("resume", "order-42", "--reason", "the old function is back") == 0
-    assert isinstance(journals.events("order-42")[-1], Resumed)
+    assert isinstance(journals.events("order-42")[-1], SagaResumed)
     assert sagas.json("show", "order-42")["parked"] == ""
-    journals.write("order-43", started("reserve"), Parked("the saga function has changed"))
+    journals.write("order-43", started("reserve"), SagaParked("the saga function has changed"))
     assert sagas.json("compensate", "order-43", "--reason", "too old")["recorded"] is True
     asked = journals.events("order-43")[-1]
-    assert isinstance(asked, Compensating)
+    assert isinstance(asked, SagaCompensating)
     assert asked.cause.message.endswith(": too old")
 
 
 def test_what_is_to_be_typed_names_any_saga(sagas: Told, journals: JournalFile) -> None:
     saga = "order 42; rm -r '*'"
-    journals.write(saga, started("reserve"), Parked("the saga function has changed"))
+    journals.write(saga, started("reserve"), SagaParked("the saga function has changed"))
     (command, _) = sagas.json("show", saga)["commands"]
     program, group, *arguments = shlex.split(command.replace("TEXT", "mended"))
     assert (program, group) == ("syncpoint", "sagas") and sagas(*arguments) == 0
-    assert isinstance(journals.events(saga)[-1], Resumed)
+    assert isinstance(journals.events(saga)[-1], SagaResumed)
 
 
 def test_skipping_a_compensation(sagas: Told, journals: JournalFile) -> None:
     journals.write(
         "order-42",
         (started("reserve"), ended()),
-        (Compensating(Cause("E", "e")), CompensationStarted(RESERVE, b'"r-1"')),
-        failed(RESERVE, Operation.COMPENSATION),
-        Parked("the compensation of reserve failed 1 times", RESERVE),
+        (SagaCompensating(CompensationCause("E", "e")), CompensationStarted(RESERVE, b'"r-1"')),
+        failed(RESERVE, OperationKind.COMPENSATION),
+        SagaParked("the compensation of reserve failed 1 times", RESERVE),
     )
     (view,) = sagas.json("list", "--state", "parked")["sagas"]
     assert view["doing"] == ["undo reserve, failed 1 times"]
@@ -337,7 +347,7 @@ def test_skipping_a_compensation(sagas: Told, journals: JournalFile) -> None:
     assert f"has no step charge to compensate, but {RESERVE}" in sagas.errors
     assert sagas("skip", "order-42", "reserve", "--reason", "done by hand") == 0
     skipped = journals.events("order-42")[-1]
-    assert isinstance(skipped, Skipped)
+    assert isinstance(skipped, CompensationSkipped)
     assert (skipped.step, skipped.reason) == (RESERVE, "done by hand")
     assert sagas.json("show", "order-42")["steps"][0]["compensation"]["state"] == "skipped"
 

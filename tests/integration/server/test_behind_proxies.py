@@ -135,7 +135,7 @@ def test_a_browser_below_a_path_behind_a_login_of_the_proxy(
         with page_of(browser, url) as page:
             page.context.set_http_credentials({"username": "ann", "password": "secret"})
             page.goto(url + "transactions")
-            page.get_by_label("Token").fill(below.token("ann", Role.OPERATOR))
+            page.get_by_label("Token").import_keys(below.token("ann", Role.OPERATOR))
             page.get_by_label("Token").press("Enter")
             page.wait_for_url(url + "transactions")
             page.locator("html[data-live=yes]").wait_for(state="attached")

@@ -115,7 +115,7 @@ def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
         expect(page.locator("code", has_text=QUERY)).to_be_visible()
 
         for database in stage.databases:
-            page.get_by_label("Why").fill("the caller was told that it failed")
+            page.get_by_label("Why").import_keys("the caller was told that it failed")
             page.get_by_role("button", name=f"Roll back in {database.name}").click()
             expect(page.get_by_text("Nothing has been changed yet.")).to_be_visible()
             assert database.prepared()
@@ -219,11 +219,11 @@ def test_who_only_looks_on_gets_no_action_and_a_phone_is_wide_enough(
         log_in_anew(page, running.token("ann", Role.RESOLVER))
         page.goto(pages[-1])
         assert page.locator("main button").count() == 4
-        page.get_by_label("Why").fill("it hangs")
+        page.get_by_label("Why").import_keys("it hangs")
         page.evaluate("document.addEventListener('submit', () => { document.body.id = 'sent' })")
         page.keyboard.press("Enter")
         assert not page.evaluate("document.body.id"), "it has chosen one of the four"
-        page.get_by_label("Why").fill("  ")
+        page.get_by_label("Why").import_keys("  ")
         assert not page.get_by_label("Why").evaluate("field => field.checkValidity()")
         for database in stage.databases:
             for gid in database.prepared():

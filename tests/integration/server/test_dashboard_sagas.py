@@ -14,24 +14,24 @@ import pytest
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.members.base import Beat, DrainOrder
-from syncpoint.coordinator.operating.picture import Picture
-from syncpoint.coordinator.server.answers import Work
-from syncpoint.coordinator.server.members import members
+from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.operating.picture import ClusterSnapshot
+from syncpoint.coordinator.server.answers import MemberWorkState
+from syncpoint.coordinator.server.members import list_members
 from syncpoint.coordinator.server.principal import Role
 from syncpoint.saga.model import (
-    Awaited,
     CancelRequested,
-    Ended,
-    Parked,
-    Progress,
-    Resting,
-    Result,
-    Resumed,
-    Sent,
+    EventAwaited,
+    EventSent,
+    ProgressReported,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    StepEnded,
     StepId,
+    StepResult,
 )
-from syncpoint.saga.shapes import shape_of
+from syncpoint.saga.shapes import encode_schema
 from tests.support.saga_journals import OWNER, JournalFile, started
 from tests.support.visiting import House
 
@@ -42,7 +42,7 @@ PARKED = [f"order/{number}" for number in range(3)]
 def journals(tmp_path: Path) -> JournalFile:
     found = JournalFile(tmp_path)
     for saga in PARKED:
-        found.write(saga, started("reserve"), Parked("the saga function has changed"))
+        found.write(saga, started("reserve"), SagaParked("the saga function has changed"))
     found.write("runs", started("reserve"))
     return found
 
@@ -67,13 +67,13 @@ async def test_parked_sagas_go_on_together_as_the_preview_said(
 
     preview = await resume()
     assert (preview["matching"], preview["done"], preview["dry_run"]) == (3, 3, True)
-    await asyncio.to_thread(journals.write, "late", started("reserve"), Parked("a bug"))
+    await asyncio.to_thread(journals.write, "late", started("reserve"), SagaParked("a bug"))
     assert (await resume(version=preview["version"], dry_run=False))["status"] == 409
 
     version = (await resume())["version"]
     assert (await resume(version=version, dry_run=False))["done"] == 4
     for saga in (*PARKED, "late"):
-        assert isinstance((await asyncio.to_thread(journals.events, saga))[-1], Resumed)
+        assert isinstance((await asyncio.to_thread(journals.events, saga))[-1], SagaResumed)
     assert (await resume())["matching"] == 0
     written = [(each.by, each.reason) for each in (await house.desk.audit.page(None, 50)).entries]
     assert ("ann", asked["reason"]) in written
@@ -115,7 +115,7 @@ async def test_what_needs_nothing_is_not_counted_as_done(house: House) -> None:
 async def test_a_journal_that_cannot_be_read_stops_no_other(
     house: House, journals: JournalFile
 ) -> None:
-    never_began = Ended(StepId("reserve:1:0"), Result(b"1"), 0)
+    never_began = StepEnded(StepId("reserve:1:0"), StepResult(b"1"), 0)
     await asyncio.to_thread(journals.write, "odd", never_began)
     operator = house.visitor(house.token(Role.OPERATOR))
     preview = (await operator.post("/api/v1/sagas/resume", json={"reason": "why"})).json()
@@ -141,7 +141,7 @@ async def test_a_direction_in_an_id_turns_no_page_round(
     house: House, journals: JournalFile
 ) -> None:
     odd = "a\u202eb\x1b\nשלם"
-    await asyncio.to_thread(journals.write, odd, started("reserve"), Parked("\u2066why"))
+    await asyncio.to_thread(journals.write, odd, started("reserve"), SagaParked("\u2066why"))
     browser = await house.browser(Role.OPERATOR)
     for path in ("/sagas", f"/sagas/{quote(odd, safe='')}"):
         page = (await browser.get(path)).text
@@ -164,15 +164,15 @@ async def test_a_page_goes_on_after_one_that_there_was(house: House) -> None:
 
 
 async def test_a_member_is_not_drained_while_it_runs_sagas(house: House) -> None:
-    drained = Beat(now_ms() - 60_000, 1, obeys=DrainOrder(1, drains=True))
-    picture = Picture(members={OWNER: drained})
-    watcher = house.desk.watcher
-    sight = msgspec.structs.replace(await watcher._look(), picture=picture)
-    (member,) = members(house.coordinator, sight)
-    assert (member.work, member.sagas) == (Work.DRAINING, 1)
+    drained = Heartbeat(now_ms() - 60_000, 1, obeys=DrainOrder(1, drains=True))
+    picture = ClusterSnapshot(members={OWNER: drained})
+    watcher = house.desk.poller
+    sight = msgspec.structs.replace(await watcher._poll(), snapshot=picture)
+    (member,) = list_members(house.coordinator, sight)
+    assert (member.work, member.sagas) == (MemberWorkState.DRAINING, 1)
     assert member.clock_seconds <= -60, "it is told by the present, not by the latest look"
-    (member,) = members(house.coordinator, msgspec.structs.replace(sight, sagas=Counter()))
-    assert member.work is Work.DRAINED
+    (member,) = list_members(house.coordinator, msgspec.structs.replace(sight, sagas=Counter()))
+    assert member.work is MemberWorkState.DRAINED
 
 
 async def test_a_state_that_there_is_not_is_refused(house: House) -> None:
@@ -182,8 +182,8 @@ async def test_a_state_that_there_is_not_is_refused(house: House) -> None:
 
 
 async def test_a_service_and_a_person_send_events(house: House, journals: JournalFile) -> None:
-    awaited = Awaited(StepId("event:approved:0"), "approved", shape_of(dict[str, str]))
-    waits = (Progress(b'"in the <b>office</b>"'), awaited, Resting(("approved",)))
+    awaited = EventAwaited(StepId("event:approved:0"), "approved", encode_schema(dict[str, str]))
+    waits = (ProgressReported(b'"in the <b>office</b>"'), awaited, SagaIdle(("approved",)))
     await asyncio.to_thread(journals.write, "42", waits)
     reader, service = (house.visitor(house.token(each)) for each in (Role.READER, Role.APP))
     event = {"event": "approved", "value": {"by": "ada"}, "key": "7"}
@@ -212,5 +212,5 @@ async def test_a_service_and_a_person_send_events(house: House, journals: Journa
         done = await browser.post("/sagas/42/send", data=form | {"dry_run": "false"})
         assert "Done" in done.text
     written = await asyncio.to_thread(journals.events, "42")
-    sent = [each.value for each in written if isinstance(each, Sent)]
+    sent = [each.value for each in written if isinstance(each, EventSent)]
     assert sent == [b'{"by":"ada"}', b'{"by":"eve"}']

@@ -34,7 +34,7 @@ def test_a_token_lets_in(running: Daemon, browser: Browser) -> None:
         assert cookie["value"] not in token and token not in page.content()
         # Who is in may come in again, as with a page to log in that was left open.
         page.goto("/login?next=/healthz")
-        page.get_by_label("Token").fill(token)
+        page.get_by_label("Token").import_keys(token)
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(f"{running.url}/healthz")
 
@@ -60,7 +60,7 @@ def test_a_link_that_is_over_says_so_and_a_token_leads_on(
     with page_of(browser, running.url, expected="401") as page:
         page.goto("/login?once=used")
         expect(page.get_by_role("alert")).to_contain_text("it works once, within ten minutes")
-        page.get_by_label("Token").fill(running.token("ann", Role.READER))
+        page.get_by_label("Token").import_keys(running.token("ann", Role.READER))
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(f"{running.url}/")
 
@@ -77,7 +77,7 @@ def test_a_link_on_a_page_elsewhere_finds_who_is_in(running: Daemon, browser: Br
         )
         page.goto("http://chat.example/")
         page.get_by_role("link").click()
-        page.get_by_label("Token").fill(running.token("ann", Role.READER))
+        page.get_by_label("Token").import_keys(running.token("ann", Role.READER))
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(target)
         page.goto("http://chat.example/")
@@ -109,7 +109,7 @@ def test_a_page_that_cannot_be_loaded_again_stays_and_says_why(
     with page_of(browser, running.url, expected=f"status of {status}") as page:
         log_in(page, running.token("ann", Role.READER))
         page.goto("/transactions")
-        page.get_by_label("Owner").fill("typed")
+        page.get_by_label("Owner").import_keys("typed")
         page.route(
             "**/transactions",
             lambda asked: asked.fulfill(response=asked.fetch(url=gone), status=status),

@@ -13,7 +13,7 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.commands import list_transactions, saga_show, show
-from syncpoint.coordinator.lra.caller import CALLS_MAX
+from syncpoint.coordinator.lra.caller import MAX_CALLS_PER_HOST
 from syncpoint.coordinator.server.principal import Role
 from tests.support.lra import BASE, Coordinating, Participants, coordinating
 from tests.support.services import serving, until
@@ -258,11 +258,11 @@ async def test_a_service_that_hangs_holds_up_no_other(
             lra = await lras.begin()
             await lras.join(lra, shop.link("stock"))
             closing.append(asyncio.ensure_future(lras.close_action(lra)))
-        await until(lambda: len(shop.calls) >= CALLS_MAX)
+        await until(lambda: len(shop.calls) >= MAX_CALLS_PER_HOST)
         lra = await lras.begin()
         await lras.join(lra, shop.link("orders").replace(shop.url, elsewhere))
         assert await lras.close_action(lra) == "Closed"
-        assert len([each for each in shop.calls if each.who == "stock"]) == CALLS_MAX
+        assert len([each for each in shop.calls if each.who == "stock"]) == MAX_CALLS_PER_HOST
         for each in closing:
             each.cancel()
         await asyncio.wait(closing)

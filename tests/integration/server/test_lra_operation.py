@@ -16,14 +16,21 @@ import trustme
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator.commands import saga_journals
-from syncpoint.coordinator.config import Serve
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.lra import codec, rules
-from syncpoint.coordinator.lra.addresses import LINK_BYTES_MAX
-from syncpoint.coordinator.lra.journal import Standing
-from syncpoint.coordinator.lra.keeper import run_of
-from syncpoint.coordinator.lra.model import Answered, Began, Joined, Participant, Told, Way
-from syncpoint.coordinator.server.access.surroundings import look_around
-from syncpoint.coordinator.server.daemon import Server
+from syncpoint.coordinator.lra.addresses import MAX_LINK_BYTES
+from syncpoint.coordinator.lra.journal import LRAJournalState
+from syncpoint.coordinator.lra.keeper import parse_run_id
+from syncpoint.coordinator.lra.model import (
+    LRAOutcome,
+    LRAParticipantState,
+    LRAStarted,
+    OutcomeRequested,
+    ParticipantJoined,
+    ParticipantResponded,
+)
+from syncpoint.coordinator.server.access.surroundings import check_serve_config
+from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.principal import Role
 from syncpoint.participants.lra.tls import create_tls_context
 from syncpoint.participants.lra.wire import Links, ParticipantStatus
@@ -75,9 +82,13 @@ async def test_failure_reported_with_200_is_kept_and_its_acknowledgement_audited
         assert await lras.cancel(lra) == "FailedToCancel"
         assert (await lras.delete(f"/recovery/{lra}")).status_code == 204
         outcome, intent = lras.access.audit.read().entries[:2]
-        assert (intent.action, intent.target, intent.role) == ("forget-lra", run_of(lra), Role.APP)
+        assert (intent.action, intent.target, intent.role) == (
+            "forget-lra",
+            parse_run_id(lra),
+            Role.APP,
+        )
         assert (outcome.of, outcome.outcome) == (intent.number, "done")
-        shown = await lras.get(f"{API}/sagas/{run_of(lra)}")
+        shown = await lras.get(f"{API}/sagas/{parse_run_id(lra)}")
         assert [(x["by"], x["what"]) for x in shown.json()["line"]["said"]] == [
             ("app", "acknowledge")
         ]
@@ -94,7 +105,7 @@ async def test_link_queries_are_hidden_from_readers_and_logs(
         lra = await lras.begin()
         joined = await lras.join(lra, f"<{shop.url}/{name}/compensate?iban=DE99>; rel=compensate")
         await lras.cancel(lra)
-        run = run_of(lra)
+        run = parse_run_id(lra)
         for url in (joined.text, f"{API}/sagas", f"{API}/sagas/{run}", f"{API[:-7]}/sagas/{run}"):
             shown = await lras.get(url, headers=reader)
             assert f"/{name}/compensate" in shown.text or url == f"{API}/sagas"
@@ -114,9 +125,11 @@ async def test_loopback_setting_refuses_joins(tmp_path: Path, shop: Participants
 
 
 def test_check_warns_of_open_lra_with_loopback_callbacks() -> None:
-    assert [finding.subject for finding in look_around(Serve(open_lra=True))] == ["lra_loopback"]
-    assert not list(look_around(Serve(open_lra=True, lra_loopback=False)))
-    assert not list(look_around(Serve()))
+    assert [finding.subject for finding in check_serve_config(ServerConfig(open_lra=True))] == [
+        "lra_loopback"
+    ]
+    assert not list(check_serve_config(ServerConfig(open_lra=True, lra_loopback=False)))
+    assert not list(check_serve_config(ServerConfig()))
 
 
 @pytest.mark.parametrize("trust", ["setting", "system", "none"])
@@ -174,8 +187,10 @@ async def test_forbidden_location_repeats_the_callback(
         lra = await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         if is_stored:  # as 0.2.0 recorded it
-            event = Answered(0, ParticipantStatus.COMPENSATING, "", f"{shop.url}/admin/status")
-            await lras.keeper.change(run_of(lra), lambda lra: [event])
+            event = ParticipantResponded(
+                0, ParticipantStatus.COMPENSATING, "", f"{shop.url}/admin/status"
+            )
+            await lras.keeper.change(parse_run_id(lra), lambda lra: [event])
         assert await lras.cancel(lra) == "Cancelling"
         await lras.get("/recovery")
         assert await lras.status(lra) == "Cancelled"
@@ -190,7 +205,7 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
     shop.answers["gone compensate"] = shop.answers["gone status"] = [(404, "")]
     async with coordinating(tmp_path, log) as lras:
         lra, resolver = await lras.begin(), lras.token(Role.RESOLVER)
-        run = run_of(lra)
+        run = parse_run_id(lra)
         for name in ("stock", "gone"):
             await lras.join(lra, shop.link(name))
         assert await lras.cancel(lra) == "Cancelling"
@@ -210,7 +225,7 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
         else:
             coordinator = Coordinator(log, cluster="shop")
             url = f"{shop.url}/gone/compensate"
-            assert (await saga_journals.skip(coordinator, run, "7", "undone by hand")).contradicts
+            assert (await saga_journals.skip(coordinator, run, "7", "undone by hand")).is_rejected
             assert (await saga_journals.skip(coordinator, run, url, "undone by hand")).event
         assert (await lras.get("/recovery")).json() == []
         assert await lras.status(lra) == "FailedToCancel"
@@ -236,17 +251,20 @@ async def test_failing_status_link_repeats_the_callback(
 
 async def test_limits_reject_with_the_limit(lras: Coordinating, shop: Participants) -> None:
     lra = await lras.begin()
-    long = f"<{shop.url}/a/b?{'x' * LINK_BYTES_MAX}>; rel=compensate"
+    long = f"<{shop.url}/a/b?{'x' * MAX_LINK_BYTES}>; rel=compensate"
     for request in ({"headers": {"Link": long}}, {"content": long}, {"content": 100 * long}):
         refused = await lras.put(lra, **request)
         assert refused.status_code == 413 and " bytes" in refused.text
     nested = lra
-    for _ in range(rules.NESTING_MAX):
+    for _ in range(rules.MAX_NESTING):
         nested = await lras.begin(ParentLRA=nested)
     refused = await lras.post("/start", params={"ParentLRA": nested})
     assert refused.status_code == 409 and "10 levels" in refused.text
-    others = [Joined(Links(after=f"{shop.url}/{n}/after")) for n in range(rules.PARTICIPANTS_MAX)]
-    await lras.keeper.change(run_of(lra), lambda lra: others[2:])
+    others = [
+        ParticipantJoined(Links(after=f"{shop.url}/{n}/after"))
+        for n in range(rules.MAX_PARTICIPANTS)
+    ]
+    await lras.keeper.change(parse_run_id(lra), lambda lra: others[2:])
     for _ in range(2):
         assert (await lras.join(lra, shop.link("last"))).status_code == 200
     for refused in (
@@ -270,7 +288,7 @@ async def test_work_is_linear_in_participants(
         return count
 
     monkeypatch.setattr(codec, "decode", counting(codec.decode))
-    monkeypatch.setattr(Participant, "has_ended", counting(Participant.has_ended))
+    monkeypatch.setattr(LRAParticipantState, "has_ended", counting(LRAParticipantState.has_ended))
     reader, costs = lras.token(Role.READER), []
     for size in (20, 80):
         before, lra = operations, await lras.begin()
@@ -278,17 +296,22 @@ async def test_work_is_linear_in_participants(
             await lras.join(lra, shop.link(f"p{number}", "compensate after"))
         await lras.cancel(lra)
         await until(lambda: not lras.keeper.drivers)
-        assert (await lras.get(f"{API}/sagas/{run_of(lra)}", headers=reader)).is_success
+        assert (await lras.get(f"{API}/sagas/{parse_run_id(lra)}", headers=reader)).is_success
         costs.append(operations - before)
     assert costs[1] < 6 * costs[0]
 
 
 async def test_cached_action_is_dropped_if_the_journal_differs(lras: Coordinating) -> None:
-    run, actions = run_of(await lras.begin()), lras.keeper.actions
+    run, actions = parse_run_id(await lras.begin()), lras.keeper.actions
     stored = await lras.keeper.find(run)
-    assert await actions.refresh(stored.after(stored.entry((Told(Way.CLOSE),)))) == stored
-    purged = Standing(run_of("01a2a6f4-73d4-7539-b43c-d393c0fb7207"))
-    assert await actions.refresh(purged.after(purged.entry((Began(BASE),)))) is None
+    assert (
+        await actions.refresh(
+            stored.apply(stored.next_entry((OutcomeRequested(LRAOutcome.CLOSE),)))
+        )
+        == stored
+    )
+    purged = LRAJournalState(parse_run_id("01a2a6f4-73d4-7539-b43c-d393c0fb7207"))
+    assert await actions.refresh(purged.apply(purged.next_entry((LRAStarted(BASE),)))) is None
 
 
 async def test_text_appended_to_a_nested_id_is_understood(
@@ -310,7 +333,7 @@ async def test_text_appended_to_a_nested_id_is_understood(
 async def test_http2_upgrade_offer_is_declined_silently(
     lras: Coordinating, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = Server(lras.app, None)
+    server = DaemonHTTPServer(lras.app, None)
     server.config.port = 0
     task = asyncio.create_task(server.serve())
     try:
@@ -334,7 +357,7 @@ async def test_interventions_keep_the_journal_readable_under_a_payload_codec(
     shop.answers["gone compensate"] = [(404, "")]
     async with coordinating(tmp_path, log, payload_codec=payload_codec) as lras:
         lra, resolver = await lras.begin(), lras.token(Role.RESOLVER)
-        run, page = run_of(lra), f"{API}/sagas/{run_of(lra)}"
+        run, page = parse_run_id(lra), f"{API}/sagas/{parse_run_id(lra)}"
         await lras.join(lra, shop.link("gone", "compensate"))
         operator = Coordinator(log, cluster="shop", payload_codec=payload_codec)
         for verb, status in (("cancel", "Cancelling"), ("skip", "FailedToCancel")):

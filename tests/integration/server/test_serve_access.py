@@ -18,7 +18,7 @@ import pytest
 import trustme
 
 from syncpoint.coordinator.server.access import limits, patience
-from syncpoint.coordinator.server.daemon import Server
+from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listening import listen
 from syncpoint.coordinator.server.principal import Role
 from tests.support.daemon import SECONDS_MAX, Daemon, daemon
@@ -82,7 +82,7 @@ def test_requests_that_no_browser_sends(request_text: bytes, status: int, runnin
 @pytest.mark.parametrize(("body", "status"), [("whole", 413), ("in chunks", 401)])
 def test_who_sends_too_much_hears_an_answer(body: str, status: int, running: Daemon) -> None:
     """A connection that was closed while he sends would be reset, and the answer lost."""
-    size, part = 8 * limits.BODY_MAX, b"x" * 65_536
+    size, part = 8 * limits.MAX_BODY_BYTES, b"x" * 65_536
     head = b"POST /api/v1/transactions/retry" + HOST + b"Connection: close\r\n"
     if body == "whole":
         text = head + b"Content-Length: %d\r\n\r\n" % size + b"x" * size
@@ -107,13 +107,13 @@ async def test_who_sends_slowly_is_not_waited_for(
     """Neither for the first head on a connection nor for a later one, nor for a body."""
     head = b"GET /healthz" + HOST
     with listen("127.0.0.1", 0) as listener:
-        server = Server(House(tmp_path).app, None)
+        server = DaemonHTTPServer(House(tmp_path).app, None)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
 
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(head + b"\r\n")
         await reader.readuntil(b"alive\n")
-        monkeypatch.setattr(patience, "HEADER_SECONDS_MAX", 0.1)
+        monkeypatch.setattr(patience, "HEADER_TIMEOUT", 0.1)
         writer.write(head)
         assert await end_of(reader) == b""
         writer.close()
@@ -124,7 +124,7 @@ async def test_who_sends_slowly_is_not_waited_for(
         writer.close()
 
         monkeypatch.undo()
-        monkeypatch.setattr(limits, "BODY_SECONDS_MAX", 0.1)
+        monkeypatch.setattr(limits, "BODY_TIMEOUT", 0.1)
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(b"POST /login" + HOST + b"Content-Length: 9\r\n\r\ntoken")
         assert (await end_of(reader)).startswith(b"HTTP/1.1 408 ")

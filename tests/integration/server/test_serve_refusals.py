@@ -13,7 +13,7 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.extras import to_install
+from syncpoint.coordinator.extras import install_command
 
 LOOPBACK = "127.0.0.1"
 
@@ -122,7 +122,7 @@ def test_a_package_that_is_missing(
     monkeypatch.delitem(sys.modules, "syncpoint.coordinator.server.daemon", raising=False)
     monkeypatch.delattr("syncpoint.coordinator.server.daemon", raising=False)
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    assert to_install("serve") in refusal(folder, capsys)
+    assert install_command("serve") in refusal(folder, capsys)
 
 
 def test_the_unit_for_systemd_starts_what_is_there(

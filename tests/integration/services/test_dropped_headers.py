@@ -17,7 +17,12 @@ import pytest
 from syncpoint import Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.coordinator.participant import Level
 from syncpoint.http import Services
-from syncpoint.participants.http.messages import CALL_HEADER, VOTES_HEADER, Answer, Seal
+from syncpoint.participants.http.messages import (
+    CALL_HEADER,
+    VOTES_HEADER,
+    MessageSigner,
+    VotesMessage,
+)
 from tests.support.dropping import dropping
 from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving
 
@@ -161,7 +166,7 @@ class Ended(msgspec.Struct):
 
 async def test_check_sees_which_header_is_dropped(shop: Shop) -> None:
     async def old(scope: Any, receive: Any, send: Any) -> None:
-        text = Seal(SECRET).sign(Ended("0" * 8, {}))  # type: ignore[arg-type]
+        text = MessageSigner(SECRET).sign(Ended("0" * 8, {}))  # type: ignore[arg-type]
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": text.encode()})
 
@@ -178,4 +183,6 @@ async def test_check_sees_which_header_is_dropped(shop: Shop) -> None:
     assert [each.level for each in found] == [must, must, ok, Level.NOTE]
     assert CALL_HEADER in found[0].message and VOTES_HEADER in found[1].message
     assert "cannot tell" in found[3].message
-    assert Seal(SECRET).read(Seal(SECRET).sign(Answer("a")), Answer) == Answer("a")
+    assert MessageSigner(SECRET).verify(
+        MessageSigner(SECRET).sign(VotesMessage("a")), VotesMessage
+    ) == VotesMessage("a")

@@ -191,7 +191,7 @@ async def test_an_endpoint_without_its_action_answers_why(shop: Shop) -> None:
 async def test_what_a_function_raises_is_tried_again_unless_it_can_never_be(
     shop: Shop, coordinator: Coordinating
 ) -> None:
-    tries: list[Exception] = [OSError("later"), lra.NeverPossible("sold")]
+    tries: list[Exception] = [OSError("later"), lra.PermanentFailure("sold")]
 
     def undo(action: Action) -> None:
         raise tries.pop(0)

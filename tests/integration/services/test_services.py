@@ -126,7 +126,7 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither for a call nor for the second phase."""
-    monkeypatch.setattr(participant, "KEEP_SECONDS", 0.0)
+    monkeypatch.setattr(participant, "KEEPALIVE_SECONDS", 0.0)
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with Proxy(httpx.URL(shop.url).port or 0) as proxy:
         url = f"http://127.0.0.1:{proxy.port}"
@@ -289,7 +289,7 @@ async def test_a_service_refuses_a_caller_that_has_lost_its_lock(shop: Shop) -> 
     with pytest.raises(LockLost):
         async with shop.coordinator.lock("stock 17, é") as lock:
             held = lock._held["stock 17, é"]
-            await taking.give_back(shop.coordinator.engine().log, "stock 17, é", held)
+            await taking.try_release(shop.coordinator.engine().log, "stock 17, é", held)
             assert (await shop.call()).status_code == 409, "also outside of a transaction"
             with pytest.raises(TransactionAborted, match="another holder"):
                 async with shop.coordinator.transaction():

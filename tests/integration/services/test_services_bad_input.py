@@ -16,8 +16,13 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import LogId, TransactionId, id_floor
 from syncpoint.coordinator.participant import Level
 from syncpoint.http import Services
-from syncpoint.participants.http.called import ANSWER_BYTES_MOST
-from syncpoint.participants.http.messages import CALL_HEADER, Answer, Call, Seal
+from syncpoint.participants.http.called import MAX_RESPONSE_BYTES
+from syncpoint.participants.http.messages import (
+    CALL_HEADER,
+    CallMessage,
+    MessageSigner,
+    VotesMessage,
+)
 from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving
 
 
@@ -27,18 +32,18 @@ async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIter
         yield shop
 
 
-def call(shop: Shop, **changed: object) -> Call:
+def call(shop: Shop, **changed: object) -> CallMessage:
     """What an honest caller would write, but for what is changed."""
     log = shop.coordinator.engine().identity.id
     fields = {"log": log, "transaction": str(uuid7()), "call": "c", "seconds": 5.0, **changed}
-    return Call(**fields)  # type: ignore[arg-type]
+    return CallMessage(**fields)  # type: ignore[arg-type]
 
 
 def long_ago() -> TransactionId:
     return id_floor(now_ms() - 3_600_000)
 
 
-SIGN = Seal(SECRET).sign
+SIGN = MessageSigner(SECRET).sign
 HEADERS: dict[str, tuple[Callable[[Shop], str], int, str]] = {
     "malformed": (lambda shop: "nonsense", 400, "malformed: expected VERSION.KIND"),
     "of a newer version": (
@@ -47,11 +52,11 @@ HEADERS: dict[str, tuple[Callable[[Shop], str], int, str]] = {
         "version 'v2' and this service reads v1",
     ),
     "forged": (
-        lambda shop: Seal("a secret that a stranger made up").sign(call(shop)),
+        lambda shop: MessageSigner("a secret that a stranger made up").sign(call(shop)),
         403,
         "forged, or the two services have different secrets",
     ),
-    "of another kind": (lambda shop: SIGN(Answer("c")), 400, "kind Answer, not Call"),
+    "of another kind": (lambda shop: SIGN(VotesMessage("c")), 400, "kind Answer, not Call"),
     "of another log": (
         lambda shop: SIGN(call(shop, log=LogId("0" * 16))),
         409,
@@ -168,7 +173,7 @@ async def test_an_answer_may_be_streamed_but_not_without_end(shop: Shop) -> None
     assert shop.balances() == (100, 110)
     with pytest.raises(TransactionAborted, match="make it shorter, or stream it outside"):
         async with shop.coordinator.transaction():
-            await shop.client.post("/stream", params={"parts": ANSWER_BYTES_MOST // 65_536 + 1})
+            await shop.client.post("/stream", params={"parts": MAX_RESPONSE_BYTES // 65_536 + 1})
     assert await shop.settled() == (100, 110)
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import apsw
 
-from syncpoint.coordinator.log.base import LogIdentity, Proposal, Record, Unreadable
+from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity, Proposal, UndecodableRecord
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
 from tests.conformance.log_suite import KEY, Place
@@ -79,8 +79,8 @@ def make(path: Path, commits: int = 3, aborts: int = 1) -> list[TransactionId]:
     return with_log(path, fill)
 
 
-def records_of(path: Path) -> tuple[Record | Unreadable, ...]:
-    async def scan(place: Place, log: SQLiteLog) -> tuple[Record | Unreadable, ...]:
+def records_of(path: Path) -> tuple[DecisionRecord | UndecodableRecord, ...]:
+    async def scan(place: Place, log: SQLiteLog) -> tuple[DecisionRecord | UndecodableRecord, ...]:
         return (await log.scan(None, 10_000, unfinished_only=False)).records
 
     return with_log(path, scan)

@@ -10,20 +10,20 @@ from collections.abc import Callable
 import pytest
 
 from syncpoint.coordinator.log import codec
-from syncpoint.coordinator.log.base import Page, Reading, Record
-from syncpoint.coordinator.log.rows import Insertion, Row
+from syncpoint.coordinator.log.base import DecisionRecord, ReadResult, RecordPage
+from syncpoint.coordinator.log.rows import EncodedProposal, RecordRow
 from syncpoint.coordinator.log.sqlite import log, store
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import ABORT, LogId, TransactionId
 
 Bug = Callable[[pytest.MonkeyPatch], None]
 
 
-def _is_readable(row: Row | None) -> bool:
+def _is_readable(row: RecordRow | None) -> bool:
     if row is None:
         return True
     try:
-        codec.verdict_of(row.decision, transaction=codec.unpack_transaction(row.id))
+        codec.decode_verdict(row.decision, transaction=codec.unpack_transaction(row.id))
     except ValueError:
         return False
     return True
@@ -31,49 +31,49 @@ def _is_readable(row: Row | None) -> bool:
 
 def proposes_anew(patch: pytest.MonkeyPatch) -> None:
     """An unreadable record is presumed absent, and replaced by the next proposal."""
-    propose = Store.propose
+    propose = SQLiteStore.propose
 
-    def planted(self: Store, new: Insertion) -> object:
+    def planted(self: SQLiteStore, new: EncodedProposal) -> object:
         if not _is_readable(self.read(new.id)):
             self._connection.execute("DELETE FROM record WHERE id = ?", (new.id,))
         return propose(self, new)
 
-    patch.setattr(Store, "propose", planted)
+    patch.setattr(SQLiteStore, "propose", planted)
 
 
 def refuses_below_the_horizon(patch: pytest.MonkeyPatch) -> None:
     """It is presumed absent only where the horizon decides."""
-    read = Store.read
+    read = SQLiteStore.read
 
-    def planted(self: Store, key: bytes) -> Row | None:
+    def planted(self: SQLiteStore, key: bytes) -> RecordRow | None:
         row = read(self, key)
         return row if _is_readable(row) or key >= self._horizon else None
 
-    patch.setattr(Store, "read", planted)
+    patch.setattr(SQLiteStore, "read", planted)
 
 
 def reads_absence(patch: pytest.MonkeyPatch) -> None:
     read = log.SQLiteLog.read
 
-    async def planted(self: log.SQLiteLog, transaction: TransactionId) -> Reading:
+    async def planted(self: log.SQLiteLog, transaction: TransactionId) -> ReadResult:
         try:
             return await read(self, transaction)
         except log.LogUnavailable:
-            return Reading(None, TransactionId(""))
+            return ReadResult(None, TransactionId(""))
 
     patch.setattr(log.SQLiteLog, "read", planted)
 
 
 def reads_an_abort(patch: pytest.MonkeyPatch) -> None:
-    decoded = log.decoded
+    decoded = log.decode_row
 
-    def planted(row: Row, log_id: LogId) -> Record:
+    def planted(row: RecordRow, log_id: LogId) -> DecisionRecord:
         try:
             return decoded(row, log_id)
         except ValueError:
-            return Record(codec.unpack_transaction(row.id), ABORT)
+            return DecisionRecord(codec.unpack_transaction(row.id), ABORT)
 
-    patch.setattr(log, "decoded", planted)
+    patch.setattr(log, "decode_row", planted)
 
 
 def stops_the_scan(patch: pytest.MonkeyPatch) -> None:
@@ -83,25 +83,27 @@ def stops_the_scan(patch: pytest.MonkeyPatch) -> None:
         limit: int,
         *,
         unfinished_only: bool = True,
-    ) -> Page:
-        _, identity = self._ready()
+    ) -> RecordPage:
+        _, identity = self._require_open()
         start = b"" if after is None else codec.pack_transaction(after)
         rows = await self._read(
             lambda store: store.scan(start, limit, unfinished_only=unfinished_only)
         )
-        return Page(tuple(self._record(row, identity) for row in rows), None)
+        return RecordPage(tuple(self._decode_record(row, identity) for row in rows), None)
 
     patch.setattr(log.SQLiteLog, "scan", planted)
 
 
 def is_passed_over_by_scans(patch: pytest.MonkeyPatch) -> None:
-    scan = Store.scan
+    scan = SQLiteStore.scan
 
-    def planted(self: Store, after: bytes, limit: int, *, unfinished_only: bool) -> list[Row]:
+    def planted(
+        self: SQLiteStore, after: bytes, limit: int, *, unfinished_only: bool
+    ) -> list[RecordRow]:
         rows = scan(self, after, limit, unfinished_only=unfinished_only)
         return [row for row in rows if _is_readable(row)]
 
-    patch.setattr(Store, "scan", planted)
+    patch.setattr(SQLiteStore, "scan", planted)
 
 
 def is_forgotten(patch: pytest.MonkeyPatch) -> None:
@@ -109,37 +111,37 @@ def is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 def holds_up_forgetting(patch: pytest.MonkeyPatch) -> None:
-    def planted(self: Store, limit: int) -> int:
+    def planted(self: SQLiteStore, limit: int) -> int:
         rows = self._connection.execute(
             "SELECT id, decision, unmarked, answer FROM record "
             "WHERE id < ? AND unfinished = 0 ORDER BY id LIMIT ?",
             (self._horizon, limit),
         )
-        gone = [row for row in (Row(*each) for each in rows) if _is_readable(row)]
+        gone = [row for row in (RecordRow(*each) for each in rows) if _is_readable(row)]
         for row in gone:
             self._connection.execute("DELETE FROM record WHERE id = ?", (row.id,))
         return len(gone)
 
-    patch.setattr(Store, "_forget_records", planted)
+    patch.setattr(SQLiteStore, "_forget_records", planted)
 
 
 def checksum_is_not_compared(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(codec, "_is_changed", lambda data, transaction: False)
+    patch.setattr(codec, "_has_bad_checksum", lambda data, transaction: False)
 
 
 def marks_of_strangers_count(patch: pytest.MonkeyPatch) -> None:
     """A changed list of open branches makes a branch count as ended."""
-    decoded = log.decoded
+    decoded = log.decode_row
 
-    def planted(row: Row, log_id: LogId) -> Record:
+    def planted(row: RecordRow, log_id: LogId) -> DecisionRecord:
         try:
             return decoded(row, log_id)
         except ValueError as error:
             if "marks of other" not in str(error):
                 raise
-            return decoded(Row(row.id, row.decision, b"", row.answer), log_id)
+            return decoded(RecordRow(row.id, row.decision, b"", row.answer), log_id)
 
-    patch.setattr(log, "decoded", planted)
+    patch.setattr(log, "decode_row", planted)
 
 
 BUGS: dict[Bug, str] = {

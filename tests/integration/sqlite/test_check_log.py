@@ -17,7 +17,7 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import Incident, Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.sqlite import SQLiteLog, inspection
-from syncpoint.coordinator.log.sqlite.inspection import inspect
+from syncpoint.coordinator.log.sqlite.inspection import check_log
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -39,7 +39,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def look(path: Path, settings: Settings | None = None) -> dict[str, Finding]:
-    found = inspect(path, settings or Settings()).findings
+    found = check_log(path, settings or Settings()).findings
     assert len({each.subject for each in found}) == len(found)
     assert all(each.fix or each.level is OK for each in found)
     return {each.subject: each for each in found}
@@ -86,7 +86,7 @@ async def test_a_log_that_is_not_there_yet_is_not_created(path: Path) -> None:
 async def test_a_closed_log_is_read_and_left_as_it_was(path: Path) -> None:
     identity = await create(path)
     before = contents(path.parent)
-    checked = inspect(path, Settings())
+    checked = check_log(path, Settings())
     assert checked.log == identity
     assert {each.level for each in checked.findings} == {OK}
     assert contents(path.parent) == before
@@ -201,14 +201,14 @@ async def test_rights_that_are_missing(tmp_path: Path) -> None:
 def test_a_disk_that_is_nearly_full(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert look(path)["space"].level is OK
     free = int(look(path)["space"].message.partition(" ")[0])
-    monkeypatch.setattr(inspection, "FREE_MEGABYTES_GOOD", free * 2)
+    monkeypatch.setattr(inspection, "RECOMMENDED_FREE_MEGABYTES", free * 2)
     assert look(path)["space"].level is NOTE
-    monkeypatch.setattr(inspection, "FREE_MEGABYTES_MIN", free * 2)
+    monkeypatch.setattr(inspection, "MIN_FREE_MEGABYTES", free * 2)
     assert wrong(look(path)) == {"space"}
 
 
 def test_file_systems_that_do_not_keep_a_log(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inspection, "file_system_of", lambda path, mounts: "tmpfs")
+    monkeypatch.setattr(inspection, "find_file_system_type", lambda path, mounts: "tmpfs")
     assert look(path)["place"].level is NOTE and "in memory" in look(path)["place"].message
     monkeypatch.setattr(inspection, "network_file_system", lambda path: "nfs4")
     assert wrong(look(path)) == {"place"} and "nfs4" in look(path)["place"].message

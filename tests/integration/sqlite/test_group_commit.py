@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.log.base import Answer, Proposal
+from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId
 from tests.conformance.log_suite import Place, stands
@@ -19,7 +19,7 @@ def place(tmp_path: Path) -> Place:
     return Place(lambda: SQLiteLog(tmp_path / "log.db"))
 
 
-def ask(log: SQLiteLog, ids: Sequence[TransactionId]) -> list[asyncio.Future[Answer]]:
+def ask(log: SQLiteLog, ids: Sequence[TransactionId]) -> list[asyncio.Future[ProposalResult]]:
     return [log.propose(Proposal(each, ABORT)) for each in ids]
 
 
@@ -39,7 +39,7 @@ async def all_stand(place: Place, ids: Sequence[TransactionId]) -> None:
 async def test_what_is_asked_during_a_write_shares_the_next_one(place: Place) -> None:
     log, ids = await opened(place)
     before = log.statistics.write_transactions
-    assert all(stands(each).ours for each in await asyncio.gather(*ask(log, ids)))
+    assert all(stands(each).created for each in await asyncio.gather(*ask(log, ids)))
     assert log.statistics.write_transactions - before == 2, "the first one waits for nobody"
     await place.close()
 
@@ -49,7 +49,7 @@ async def test_closing_waits_for_what_waits_for_others(place: Place) -> None:
     await asyncio.gather(*ask(log, ids[:50]))
     waiting = ask(log, ids[50:])
     await log.close()
-    assert all(each.done() and stands(each.result()).ours for each in waiting)
+    assert all(each.done() and stands(each.result()).created for each in waiting)
     await all_stand(place, ids)
 
 
@@ -66,7 +66,7 @@ def test_one_log_on_several_event_loops_in_turn(place: Place) -> None:
     log, ids = asyncio.run(opened(place))
 
     async def propose(part: Sequence[TransactionId]) -> None:
-        assert all(stands(each).ours for each in await asyncio.gather(*ask(log, part)))
+        assert all(stands(each).created for each in await asyncio.gather(*ask(log, part)))
 
     asyncio.run(propose(ids[:50]))
     asyncio.run(propose(ids[50:]))

@@ -115,7 +115,9 @@ def test_a_backup(check: Callable[[Path, Path], None], path: Path, target: Path)
 
 
 def copied_without_sqlite(path: Path, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(backup, "copy", lambda source, copied, progress: shutil.copyfile(path, copied))
+    patch.setattr(
+        backup, "copy_pages", lambda source, copied, progress: shutil.copyfile(path, copied)
+    )
 
 
 def written_under_its_name(path: Path, patch: pytest.MonkeyPatch) -> None:
@@ -124,7 +126,7 @@ def written_under_its_name(path: Path, patch: pytest.MonkeyPatch) -> None:
         target.touch()
         yield target
 
-    patch.setattr(backup, "temporary_beside", planted)
+    patch.setattr(backup, "temporary_sibling", planted)
     patch.setattr(backup.os, "link", lambda temporary, target: None)
 
 
@@ -149,7 +151,7 @@ def test_services_go_on_while_it_is_made_and_it_is_of_one_moment(
 ) -> None:
     make(path, commits=600)
     identity = identity_of(path)
-    monkeypatch.setattr(copying, "PAGES_AT_ONCE", 1)
+    monkeypatch.setattr(copying, "PAGES_PER_STEP", 1)
     with Process("endless", path, 0) as process:
         before = {int(process.line().split()[0]) for _ in range(30)}
         meanwhile: list[int] = []
@@ -189,7 +191,7 @@ def test_ctrl_c_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     make(path)
-    monkeypatch.setattr(copying, "PAGES_AT_ONCE", 2)
+    monkeypatch.setattr(copying, "PAGES_PER_STEP", 2)
     if force:
         target.write_bytes(b"the former backup")
     with pytest.raises(KeyboardInterrupt):
@@ -279,12 +281,12 @@ def test_another_file_that_appears_meanwhile_is_not_replaced(path: Path, target:
     def progress(done: int, of: int) -> None:
         target.write_bytes(b"another backup")
 
-    copying_at_once, copying.PAGES_AT_ONCE = copying.PAGES_AT_ONCE, 2
+    copying_at_once, copying.PAGES_PER_STEP = copying.PAGES_PER_STEP, 2
     try:
         with pytest.raises(ConfigurationError, match=os.strerror(errno.EEXIST)):
             back_up(path, target, force=False, progress=progress)
     finally:
-        copying.PAGES_AT_ONCE = copying_at_once
+        copying.PAGES_PER_STEP = copying_at_once
     assert target.read_bytes() == b"another backup"
 
 

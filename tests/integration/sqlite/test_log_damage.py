@@ -16,7 +16,13 @@ import pytest
 from syncpoint import Coordinator, Settings
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import Mark, Proposal, Record, RecordUnreadable, Unreadable
+from syncpoint.coordinator.log.base import (
+    CompletionMark,
+    DecisionRecord,
+    Proposal,
+    RecordUnreadable,
+    UndecodableRecord,
+)
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import (
     ABORT,
@@ -27,9 +33,9 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.coordinator.operating.finished import views_beside
-from syncpoint.coordinator.operating.looking import look
-from syncpoint.coordinator.operating.picture import State
+from syncpoint.coordinator.operating.finished import iter_all_views
+from syncpoint.coordinator.operating.looking import take_snapshot
+from syncpoint.coordinator.operating.picture import TransactionViewState
 from syncpoint.participants.memory import Memory, MemoryStore
 from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, Place, stands
 from tests.integration.sqlite.log_files import above_all, ask, edit, make, with_log
@@ -124,7 +130,7 @@ async def it_is_never_decided_again(damaged: Damaged, place: Place, log: SQLiteL
                     await log.propose(proposal)
     assert (await log.read_key(OTHER_KEY)).holder is None
     for each in set(damaged.ids) - damaged.bad:
-        assert not stands(await log.propose(Proposal(each, ABORT))).ours
+        assert not stands(await log.propose(Proposal(each, ABORT))).created
 
 
 @check
@@ -143,9 +149,9 @@ async def reading_it_is_an_error_and_not_absence(
 async def scans_show_it_and_all_others(damaged: Damaged, place: Place, log: SQLiteLog) -> None:
     page = await log.scan(None, 100, unfinished_only=False)
     assert [each.transaction for each in page.records] == damaged.ids
-    unreadable = [each for each in page.records if isinstance(each, Unreadable)]
+    unreadable = [each for each in page.records if isinstance(each, UndecodableRecord)]
     assert {each.transaction for each in unreadable} == damaged.bad
-    assert all(each.transaction in each.why for each in unreadable)
+    assert all(each.transaction in each.reason for each in unreadable)
     unfinished = (await log.scan(None, 100)).records
     assert [each.transaction for each in unfinished] == damaged.ids[:COMMITS]
 
@@ -156,9 +162,9 @@ async def it_is_never_deleted_and_holds_up_no_other(
 ) -> None:
     records = (await log.scan(None, 100)).records
     marks = [
-        Mark(each.transaction, branch.id)
+        CompletionMark(each.transaction, branch.id)
         for each in records
-        if isinstance(each, Record)
+        if isinstance(each, DecisionRecord)
         for branch in each.decision.branches
     ]
     await log.finish(marks)
@@ -214,7 +220,7 @@ class Left:
         await coordinator.open(sweep=False)
         engine = coordinator.engine()
         for number in range(4):
-            transaction = engine.draw()
+            transaction = engine.generate_id()
             xid = Xid(engine.identity.id, MEMBER, transaction, BranchId(f"{number:016x}"))
             self.store.prepared[xid.branch] = (xid, {f"order {number}": number})
             commit = Decision(Verdict.COMMIT, (Branch(xid, "orders", b"\x01"),))
@@ -258,11 +264,11 @@ async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
         await coordinator.close()
     coordinator = left.coordinator()
     async with coordinator:
-        picture = await look(coordinator, finished_too=True)
-        found = views_beside(coordinator.engine().log, picture, backwards=False)
+        picture = await take_snapshot(coordinator, include_finished=True)
+        found = iter_all_views(coordinator.engine().log, picture, backwards=False)
         states = {view.transaction: (view.state, view.phase) async for view in found}
-    assert {states[each] for each in bad} == {(State.NEEDS_PERSON, "unreadable")}
-    assert {states[each][0] for each in set(left.ids) - bad} == {State.FINISHED}
+    assert {states[each] for each in bad} == {(TransactionViewState.NEEDS_PERSON, "unreadable")}
+    assert {states[each][0] for each in set(left.ids) - bad} == {TransactionViewState.FINISHED}
 
 
 def test_a_damaged_file_is_told_with_the_way_out(tmp_path: Path) -> None:
@@ -321,7 +327,7 @@ async def test_the_horizon_passes_it(left: Left, monkeypatch: pytest.MonkeyPatch
         standing = set(left.ids)
         async with asyncio.timeout(20):
             while standing != bad:
-                coordinator.engine().draw()
+                coordinator.engine().generate_id()
                 await coordinator.recover()
                 page = await log.scan(None, 10, unfinished_only=False)
                 standing = {each.transaction for each in page.records}

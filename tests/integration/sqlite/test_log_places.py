@@ -12,8 +12,8 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.sqlite import SQLiteLog, restore
-from syncpoint.coordinator.log.sqlite.inspection import inspect
-from syncpoint.coordinator.log.sqlite.mounts import file_system_of, mount_of
+from syncpoint.coordinator.log.sqlite.inspection import check_log
+from syncpoint.coordinator.log.sqlite.mounts import find_file_system_type, find_mount
 from syncpoint.coordinator.model import id_floor, id_time_ms
 from syncpoint.coordinator.participant import Level
 from tests.integration.sqlite.log_files import horizon_of, make, with_log
@@ -38,7 +38,7 @@ MOUNTS = r"""22 28 0:21 / /proc rw,nosuid shared:12 - proc proc rw
     ],
 )
 def test_the_file_system_of_a_path(place: str, kind: str) -> None:
-    assert file_system_of(place, MOUNTS) == kind
+    assert find_file_system_type(place, MOUNTS) == kind
 
 
 OF_MACOS = """/dev/disk3s1s1 on / (apfs, sealed, local, read-only, journaled)
@@ -53,7 +53,7 @@ rclone:x on /Users/ann/cloud (macfuse, nodev, nosuid, mounted by ann)
      ("/Users/ann/cloud/log.db", "macfuse: rclone")],
 )  # fmt: skip
 def test_the_file_system_of_a_path_on_macos(place: str, kind: str) -> None:
-    found = mount_of(place, OF_MACOS)
+    found = find_mount(place, OF_MACOS)
     assert str(found) == kind and found.is_network is (kind != "apfs")
 
 
@@ -85,7 +85,7 @@ def test_where_a_log_cannot_be_kept(
         name, _, source = kind.partition(":")
         line = f"40 28 0:50 / {path.parent} rw - {name} {source or 'something'} rw\n"
         mounts.write_text(MOUNTS + line)
-        return inspect(path, Settings()).findings[0].level
+        return check_log(path, Settings()).findings[0].level
 
     assert levels(NETWORK) == {Level.MUST_CHANGE}
     with pytest.raises(

@@ -20,7 +20,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog, restore, schema
 from syncpoint.coordinator.log.sqlite.backup import back_up
-from syncpoint.coordinator.log.sqlite.restore import Restored
+from syncpoint.coordinator.log.sqlite.restore import RestoreResult
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
 from tests.conformance.log_suite import Place, stands
@@ -64,7 +64,7 @@ class Stage:
 
         return with_log(self.path, record)
 
-    def restore(self, *, force: bool = True) -> Restored:
+    def restore(self, *, force: bool = True) -> RestoreResult:
         return restore.restore(self.path, self.backup, force=force, progress=silent)
 
     def beside(self) -> list[str]:
@@ -96,7 +96,7 @@ def check_served(stage: Stage, crashed: bool = False) -> str:
             answer = await log.propose(Proposal(each, ABORT))
             assert isinstance(answer, BelowHorizon), "it had committed"
             assert (await log.read(each)).record is None
-        assert not stands(await log.propose(Proposal(stage.known[0], ABORT))).ours
+        assert not stands(await log.propose(Proposal(stage.known[0], ABORT))).created
         return "the backup"
 
     try:
@@ -108,13 +108,13 @@ def check_served(stage: Stage, crashed: bool = False) -> str:
 def check_restored(stage: Stage) -> None:
     before_ms = time.time_ns() // 1_000_000
     done = stage.restore()
-    assert done.contents.log == stage.identity.id and done.contents.records == len(stage.known)
+    assert done.summary.log == stage.identity.id and done.summary.records == len(stage.known)
     assert id_time_ms(horizon_of(stage.path)) > before_ms
     check_served(stage)
-    assert done.kept is not None
-    kept = [each.transaction for each in records_of(done.kept)]
+    assert done.replaced_path is not None
+    kept = [each.transaction for each in records_of(done.replaced_path)]
     assert kept == stage.known + stage.lost, "what was replaced is all there"
-    assert horizon_of(done.kept) == stage.horizon
+    assert horizon_of(done.replaced_path) == stage.horizon
     assert stage.path.stat().st_mode & 0o777 == 0o600
 
 
@@ -175,23 +175,23 @@ def check_kept(stage: Stage) -> None:
     """The former log is kept as it was, also where its file is damaged, or only half of it left."""
     crash_service(stage)
     done = stage.restore()
-    assert done.kept is not None
-    assert stage.beside() == ["log.db", done.kept.name]
-    kept = {each.transaction for each in records_of(done.kept)}
+    assert done.replaced_path is not None
+    assert stage.beside() == ["log.db", done.replaced_path.name]
+    kept = {each.transaction for each in records_of(done.replaced_path)}
     assert kept > set(stage.known + stage.lost)
-    done.kept.unlink()
+    done.replaced_path.unlink()
 
     damage_service(stage)
     former = [stage.path.read_bytes(), stage.path.with_name("log.db-wal").read_bytes()]
     done = stage.restore()
-    assert done.kept is not None
-    beside = done.kept.with_name(f"{done.kept.name}-wal")
-    assert [done.kept.read_bytes(), beside.read_bytes()] == former
+    assert done.replaced_path is not None
+    beside = done.replaced_path.with_name(f"{done.replaced_path.name}-wal")
+    assert [done.replaced_path.read_bytes(), beside.read_bytes()] == former
     assert check_served(stage) == "the backup"
 
     crash_service(stage)
     beside.unlink()
-    done.kept.unlink()
+    done.replaced_path.unlink()
     stage.path.unlink()
     stage.restore(force=False)
     assert check_served(stage) == "the backup"
@@ -245,21 +245,21 @@ def raises_it_after_the_rename(patch: pytest.MonkeyPatch) -> None:
 
 
 def leaves_the_write_ahead_log(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(restore, "remove", lambda *names: None)
+    patch.setattr(restore, "remove_with_suffixes", lambda *names: None)
 
 
 def takes_the_damaged_for_whole(patch: pytest.MonkeyPatch) -> None:
     """Its write-ahead log goes first, and what is left looks sound."""
-    close = restore._close_former
+    close = restore._checkpoint_replaced_log
     patch.setattr(
         restore,
-        "_close_former",
-        lambda path: msgspec.structs.replace(close(path), is_whole=True),
+        "_checkpoint_replaced_log",
+        lambda path: msgspec.structs.replace(close(path), is_self_contained=True),
     )
 
 
 def does_not_look_whether_it_is_open(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(restore, "_close_former", lambda path: restore._Former())
+    patch.setattr(restore, "_checkpoint_replaced_log", lambda path: restore._ReplacedLog())
 
 
 def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
@@ -268,7 +268,7 @@ def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
         path.write_bytes(b"")
         yield path
 
-    patch.setattr(restore, "temporary_beside", planted)
+    patch.setattr(restore, "temporary_sibling", planted)
 
 
 def keeps_nothing(patch: pytest.MonkeyPatch) -> None:

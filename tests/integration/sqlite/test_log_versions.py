@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import Mark, Proposal, Unreadable
+from syncpoint.coordinator.log.base import CompletionMark, Proposal, UndecodableRecord
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file, schema
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.participant import Level
@@ -79,11 +79,13 @@ def test_a_record_of_a_later_format_parks_its_own_transaction_only(tmp_path: Pat
     async def look(place: Place, log: SQLiteLog) -> None:
         page = await log.scan(None, 10, unfinished_only=False)
         found = {each.transaction: each for each in page.records}
-        assert {each for each in found if isinstance(found[each], Unreadable)} == set(later)
+        assert {each for each in found if isinstance(found[each], UndecodableRecord)} == set(later)
         for each in later:
             with pytest.raises(LogUnavailable, match=r"format 2.*newer version"):
                 await log.propose(Proposal(each, ABORT))
-        await log.finish([Mark(ids[1], each.id) for each in found[ids[1]].decision.branches])
+        await log.finish(
+            [CompletionMark(ids[1], each.id) for each in found[ids[1]].decision.branches]
+        )
         await log.raise_horizon(await above_all(log))
         assert await log.forget(1, claims_before_ms=0) == 1, "those in front hold it up"
         assert await log.forget(10, claims_before_ms=0) == 2

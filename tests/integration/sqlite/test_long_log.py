@@ -12,22 +12,22 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.commands import list_transactions
-from syncpoint.coordinator.commands.bench.old_log import fill
+from syncpoint.coordinator.commands.bench.old_log import prefill_log
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.log.base import PAGE
+from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import TransactionId, id_floor
 from tests.integration.postgres.test_log_size import use
 
-ROWS = 10 * PAGE
+ROWS = 10 * PAGE_SIZE
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     """A log with so many records that have ended."""
     path = tmp_path / "log.db"
-    for _ in fill(path, ROWS):
+    for _ in prefill_log(path, ROWS):
         pass
     return path
 
@@ -77,14 +77,14 @@ async def test_forgetting_does_not_pass_over_what_is_left(
 def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How many records each look at the log has found."""
     found: list[int] = []
-    scan = Store.scan
+    scan = SQLiteStore.scan
 
-    def counted(self: Store, after: bytes, limit: int, *, unfinished_only: bool) -> Any:
+    def counted(self: SQLiteStore, after: bytes, limit: int, *, unfinished_only: bool) -> Any:
         rows = scan(self, after, limit, unfinished_only=unfinished_only)
         found.append(len(rows))
         return rows
 
-    monkeypatch.setattr(Store, "scan", counted)
+    monkeypatch.setattr(SQLiteStore, "scan", counted)
     return found
 
 
@@ -100,10 +100,10 @@ def test_a_list_reads_little_more_than_it_shows(
         return capsys.readouterr().out
 
     assert "... and younger ones; --json shows them all" in shown("--all")
-    assert sum(read) <= 2 * PAGE
+    assert sum(read) <= 2 * PAGE_SIZE
     assert "... and older ones; --json shows them all" in shown("--state", "committed")
-    assert sum(read) <= 2 * PAGE
-    monkeypatch.setattr(list_transactions, "READ_MOST", PAGE)
-    assert f"Only the newest {PAGE} were looked at" in shown("--state", "aborted")
+    assert sum(read) <= 2 * PAGE_SIZE
+    monkeypatch.setattr(list_transactions, "MAX_SCANNED", PAGE_SIZE)
+    assert f"Only the newest {PAGE_SIZE} were looked at" in shown("--state", "aborted")
     assert sum(read) < ROWS / 2
     assert shown("--state", "finished", "--json").count('"transaction"') == ROWS

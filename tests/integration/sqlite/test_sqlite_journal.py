@@ -13,7 +13,7 @@ from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import restore
-from syncpoint.coordinator.log.sqlite.store import Store
+from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import RunId
 from tests.conformance.journal_suite import WholeLog, ended, opened, start_of, started
 from tests.conformance.journal_suite_commits import step_taken
@@ -116,9 +116,9 @@ async def test_forgetting_never_reads_a_whole_table(path: Path) -> None:
 async def test_that_finds_a_deletion_which_does(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    forget = Store.forget
+    forget = SQLiteStore.forget
 
-    def in_one_statement(self: Store, limit: int, *, claims_before_ms: int) -> int:
+    def in_one_statement(self: SQLiteStore, limit: int, *, claims_before_ms: int) -> int:
         self._connection.execute(
             "DELETE FROM claim WHERE (space, key) IN "
             "(SELECT space, key FROM claim WHERE holder < ? ORDER BY holder LIMIT ?)",
@@ -126,6 +126,6 @@ async def test_that_finds_a_deletion_which_does(
         )
         return forget(self, limit, claims_before_ms=claims_before_ms)
 
-    monkeypatch.setattr(Store, "forget", in_one_statement)
+    monkeypatch.setattr(SQLiteStore, "forget", in_one_statement)
     (statement,) = await tables_read_whole(path)
     assert statement.startswith("DELETE FROM claim")

@@ -14,7 +14,13 @@ import apsw
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, ProtocolError
-from syncpoint.coordinator.log.base import Attempt, KeyState, Proposal, Stands, Unreadable
+from syncpoint.coordinator.log.base import (
+    KeyAttempt,
+    KeyState,
+    Proposal,
+    Recorded,
+    UndecodableRecord,
+)
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, Claim, Decision, TransactionId, Verdict
 from tests.conformance.log_suite import KEY, MEMBER, Place, stands
@@ -165,14 +171,14 @@ async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
     edit(path, f"UPDATE record SET decision = x'02ff' WHERE id = x'{ids[1].replace('-', '')}'")
     log = await place.open()
     page = await log.scan(None, 10)
-    assert [type(each) is Unreadable for each in page.records] == [False, True, False]
+    assert [type(each) is UndecodableRecord for each in page.records] == [False, True, False]
     unreadable = page.records[1]
-    assert isinstance(unreadable, Unreadable)
-    assert unreadable.transaction == ids[1] and "format 2" in unreadable.why
+    assert isinstance(unreadable, UndecodableRecord)
+    assert unreadable.transaction == ids[1] and "format 2" in unreadable.reason
     for call in (log.propose(Proposal(ids[1], ABORT)), log.read(ids[1])):
         with pytest.raises(LogUnavailable, match=ids[1]):
             await call
-    assert not stands(await log.propose(Proposal(ids[0], ABORT))).ours
+    assert not stands(await log.propose(Proposal(ids[0], ABORT))).created
     await log.register("stock", "old", 0)
     with pytest.raises(ConfigurationError):
         await log.register("stock", "new", 0)
@@ -186,13 +192,13 @@ async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> 
     log = await place.open()
     transaction, other = place.draw(), place.draw()
     commit = place.commit(transaction, "orders")
-    unnamed, attempt = Claim("key", "\ud800"), Attempt(transaction, 1_000, MEMBER)
+    unnamed, attempt = Claim("key", "\ud800"), KeyAttempt(transaction, 1_000, MEMBER)
     *answers, no_text, fine = await asyncio.gather(
         log.propose(Proposal(transaction, commit, attachment=b"x" * 2_000_000)),
         log.propose(Proposal(other, commit)),
         log.swept("unregistered", other, 1),
         log.name_attempt(unnamed, attempt, None),
-        log.name_attempt(KEY, Attempt(TransactionId("no id"), 1_000, MEMBER), None),
+        log.name_attempt(KEY, KeyAttempt(TransactionId("no id"), 1_000, MEMBER), None),
         log.read_key(unnamed),
         log.register("\ud800", "a name that is no text", 0),
         log.propose(Proposal(other, ABORT)),
@@ -201,7 +207,7 @@ async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> 
     for answer in answers:
         assert isinstance(answer, ProtocolError), answer
     assert isinstance(no_text, UnicodeEncodeError)
-    assert stands(fine).ours
+    assert stands(fine).created
     assert (await log.read(transaction)).record is None
     assert await log.read_key(KEY) == KeyState()
     await place.close()
@@ -218,7 +224,7 @@ async def test_concurrent_decisions_share_a_write(path: Path) -> None:
 
     async def propose(log: SQLiteLog, number: int) -> None:
         for each in ids[number::64]:
-            assert stands(await log.propose(Proposal(each, ABORT))).ours
+            assert stands(await log.propose(Proposal(each, ABORT))).created
 
     await asyncio.gather(*(propose(logs[number % 2], number) for number in range(64)))
     assert logs[0].statistics.proposals == 640
@@ -253,7 +259,7 @@ def test_event_loops_of_several_threads_share_the_writer(path: Path) -> None:
         log = SQLiteLog(path)
         await log.open()
         answers = await asyncio.gather(*(log.propose(Proposal(each, ABORT)) for each in ids))
-        won.append(sum(isinstance(each, Stands) and each.ours for each in answers))
+        won.append(sum(isinstance(each, Recorded) and each.created for each in answers))
         await log.close()
 
     threads = [threading.Thread(target=lambda: asyncio.run(race())) for _ in range(4)]

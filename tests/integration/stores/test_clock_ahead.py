@@ -11,13 +11,13 @@ import pytest
 from syncpoint import Coordinator, LogUnavailable, Sagas
 from syncpoint.coordinator.commands.log_store import restored
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.engine.recovery import Recovery
-from syncpoint.coordinator.locks.rules import renewed, ticket_after
+from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.locks.rules import build_renewal, ticket_after
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Attempt, BelowHorizon, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_ms
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.forgetting import forget_sagas
+from syncpoint.saga.forgetting import purge_sagas
 from tests.integration.stores.test_locks_on_logs import LOGS
 
 DAY_MS = 86_400_000
@@ -42,8 +42,8 @@ async def sweep_with_clock_ahead(url, participants, monkeypatch):
         set_clock_ahead(patch)
         async with Coordinator(url, cluster="shop", participants=participants) as coordinator:
             engine = coordinator.engine()
-            engine.newest = id_floor(now_ms())  # As after a transaction with that clock.
-            await Recovery(engine, {}).round()
+            engine.newest_id = id_floor(now_ms())  # As after a transaction with that clock.
+            await RecoveryLoop(engine, {}).sweep()
             return engine.clock.now_ms()
 
 
@@ -85,7 +85,7 @@ async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, reque
     await log.close()
     async with Coordinator(url, cluster="shop") as coordinator:
         with pytest.raises(LogUnavailable, match="--clock-was-ahead"):
-            coordinator.engine().draw()
+            coordinator.engine().generate_id()
 
     config = tmp_path / "syncpoint.toml"
     config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
@@ -96,8 +96,8 @@ async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, reque
         engine = coordinator.engine()
         assert isinstance(await engine.log.propose(Proposal(deleted, ABORT)), BelowHorizon)
         assert (await engine.log.read(deleted)).horizon > deleted
-        assert isinstance(await engine.log.propose(Proposal(kept, ABORT)), Stands)
-        assert (await engine.log.propose(Proposal(engine.draw(), ABORT))).ours
+        assert isinstance(await engine.log.propose(Proposal(kept, ABORT)), Recorded)
+        assert (await engine.log.propose(Proposal(engine.generate_id(), ABORT))).created
         async with coordinator.lock("x") as lock:
             assert lock.token > horizon_ms  # A fence table may hold a deleted lock's token.
 
@@ -115,7 +115,7 @@ async def test_sagas_are_kept_and_can_sleep_with_clock_ahead(request, monkeypatc
     set_clock_ahead(monkeypatch)
     async with coordinator:
         journal = sagas.engine().journal
-        await forget_sagas(coordinator, journal)
+        await purge_sagas(coordinator, journal)
         assert len((await journal.sagas(None, 10, unended_only=False)).runs) == 1
         assert sagas.engine().clock.now_ms() < now_ms() - DAY_MS
         await asyncio.wait_for(nap.with_id("after")(), 30)
@@ -123,5 +123,5 @@ async def test_sagas_are_kept_and_can_sleep_with_clock_ahead(request, monkeypatc
 
 def test_renewal_of_lock_with_future_ticket_is_visible_to_waiters():
     present = id_at(now_ms())
-    held = Attempt(ticket_after(present, id_at(now_ms() + DAY_MS)), 30_000, "a" * 16)
-    assert renewed(held, present, 30_000, DAY_MS).timeout_ms > held.timeout_ms
+    held = KeyAttempt(ticket_after(present, id_at(now_ms() + DAY_MS)), 30_000, "a" * 16)
+    assert build_renewal(held, present, 30_000, DAY_MS).timeout_ms > held.timeout_ms

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from syncpoint.coordinator.embedded.server import Servers
+from syncpoint.coordinator.embedded.server import EmbeddedCluster
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
@@ -23,7 +23,7 @@ from tests.support.zookeeper import EmbeddedZooKeeper
 async def test_a_killed_server_costs_no_decision(
     kind: type[EmbeddedConsul] | type[EmbeddedZooKeeper],
 ) -> None:
-    cluster: Servers = kind(3)
+    cluster: EmbeddedCluster = kind(3)
     try:
         await asyncio.to_thread(cluster.start)
         for victim in cluster.each[:2]:

@@ -13,12 +13,12 @@ import pytest
 import trustme
 
 from syncpoint.coordinator.consul.agents import MAX_CONNECTIONS
-from syncpoint.coordinator.consul.client import MAX_STEPS, Consul
-from syncpoint.coordinator.consul.place import ConsulPlace
+from syncpoint.coordinator.consul.client import MAX_CONCURRENT_TRANSACTIONS, ConsulStore
+from syncpoint.coordinator.consul.place import ConsulURL
 from syncpoint.coordinator.embedded.server import free_ports
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.shared.layout import stands
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
+from syncpoint.coordinator.log.shared.layout import is_present
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.consul import EmbeddedConsul
 from tests.support.etcd import new_prefix
 from tests.support.proxy import Proxy
@@ -27,8 +27,8 @@ ROOT_TOKEN = str(uuid.uuid4())
 
 
 @asynccontextmanager
-async def connect(url, kind=Consul):
-    client = kind(ConsulPlace.parse(url), request_seconds=30)
+async def connect(url, kind=ConsulStore):
+    client = kind(ConsulURL.parse(url), request_seconds=30)
     await client.open()
     try:
         yield client
@@ -37,7 +37,7 @@ async def connect(url, kind=Consul):
 
 
 def put(client, name, value=b"1"):
-    return Conditional(then=(Put(f"{client.place.prefix}/{name}".encode(), value),))
+    return KVTransaction(then=(Put(f"{client.place.prefix}/{name}".encode(), value),))
 
 
 async def get(client, name):
@@ -82,7 +82,7 @@ async def test_burst_completes_early_steps_before_it_starts_late_ones(consul, mo
 
         monkeypatch.setattr(client, "_attempt", count)
         await asyncio.gather(*(client.perform(put(client, f"key{n}")) for n in range(100)))
-        assert max(counts) == MAX_STEPS < 100
+        assert max(counts) == MAX_CONCURRENT_TRANSACTIONS < 100
 
 
 async def test_rewriting_an_equal_value_advances_its_revision(consul):
@@ -98,9 +98,9 @@ async def test_rewriting_an_equal_value_advances_its_revision(consul):
 async def test_overtaken_response_is_not_a_restore(consul, name):
     has_read, release = asyncio.Event(), asyncio.Event()
 
-    class Delayed(Consul):
-        async def _look(self, found, seconds):
-            seen = await super()._look(found, seconds)
+    class Delayed(ConsulStore):
+        async def _read_snapshot(self, found, seconds):
+            seen = await super()._read_snapshot(found, seconds)
             if asyncio.current_task().get_name() == "late":
                 has_read.set()
                 await release.wait()
@@ -223,14 +223,14 @@ async def test_write_fails_if_a_key_that_it_compares_and_deletes_is_gone(consul,
     url = consul.url(new_prefix())
     async with connect(url) as client, connect(url) as other:
         await client.perform(put(client, "guard"))
-        key, change = f"{client.place.prefix}/guard".encode(), client._change
+        key, change = f"{client.place.prefix}/guard".encode(), client._compare_and_write
 
         async def delete_first(*arguments):
-            await other.perform(Conditional(then=(Delete(key),)))
+            await other.perform(KVTransaction(then=(Delete(key),)))
             return await change(*arguments)
 
-        monkeypatch.setattr(client, "_change", delete_first)
-        step = Conditional((stands(key),), (Delete(key), *put(client, "effect").then))
+        monkeypatch.setattr(client, "_compare_and_write", delete_first)
+        step = KVTransaction((is_present(key),), (Delete(key), *put(client, "effect").then))
         assert not (await client.perform(step)).succeeded
         assert not await get(client, "effect")
 

@@ -11,7 +11,7 @@ from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.shared import backlog, id_count, saga_ids
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.paxos import statements
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.conformance.journal_suite import ended, opened
 from tests.conformance.journal_suite_commits import keep
 from tests.conformance.log_suite import Place
@@ -65,7 +65,7 @@ async def test_range_reads_see_keys_that_others_add_anywhere(place, table):
         gone = {min(keys)} if turn % 2 else set()
         new = {key_at(folder)} - keys
         changes = (*(Put(key, b"") for key in new), *map(Delete, gone))
-        await writer._keys.perform(Conditional(then=changes))
+        await writer._keys.perform(KVTransaction(then=changes))
         keys = (keys | new) - gone
         start = draw.choice([kept.start, key_at(draw.uniform(-100, 900))])
         end = draw.choice([kept.end, key_at(draw.uniform(900, 1400))])
@@ -112,10 +112,10 @@ async def test_claim_pages_are_in_order_with_and_without_slashes(place):
 
 @pytest.mark.parametrize("store", ["paxos"])
 async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch):
-    monkeypatch.setattr(statements, "TRIMMED_ROWS", 10)
+    monkeypatch.setattr(statements, "MAX_TRIM_ROWS", 10)
     log = await place.open()
     for slot in range(8):
-        puts = (Put(log.layout.pasts.key(b"%d %d" % (slot, row)), b"") for row in range(20))
+        puts = (Put(log.layout.metadata.key(b"%d %d" % (slot, row)), b"") for row in range(20))
         await write_in_bulk(log, puts)
     trims = 0
     for database in log._keys.databases:
@@ -125,9 +125,9 @@ async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch
 
 
 async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
-    monkeypatch.setattr(saga_ids, "KEPT_MOST", 10)
-    monkeypatch.setattr(id_count, "SEGMENT", 4)
-    monkeypatch.setattr(id_count, "PAGE", 2)
+    monkeypatch.setattr(saga_ids, "MAX_TOMBSTONES", 10)
+    monkeypatch.setattr(id_count, "SEGMENT_SIZE", 4)
+    monkeypatch.setattr(id_count, "COUNT_PAGE_SIZE", 2)
     shelf = Shelf()
     place = Place(lambda: OptimisticLog(shelf))
     logs = [await opened(place), await opened(place)]

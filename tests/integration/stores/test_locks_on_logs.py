@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint import Coordinator, LockNotTaken
-from syncpoint.coordinator.operating.locks import held_locks
+from syncpoint import Coordinator, LockTimeout
+from syncpoint.coordinator.operating.locks import list_held_locks
 from tests.support.etcd import new_prefix
 from tests.support.lock_holder import NAME, Resource
 from tests.support.pausing import stands_still
@@ -89,12 +89,12 @@ async def test_nothing_is_lost_where_the_token_is_compared(
         assert await holder.tells() == "held"
         await holder.stop()
         engine = coordinator.engine()
-        while kind != "sqlite" and len(await engine.alive()) > 1:
+        while kind != "sqlite" and len(await engine.read_members()) > 1:
             await asyncio.sleep(0.05)
-        with pytest.raises(LockNotTaken, match=f"process {holder.pid} "):
+        with pytest.raises(LockTimeout, match=f"process {holder.pid} "):
             async with coordinator.lock(NAME):
                 pytest.fail("silence has ended a lock before its ttl")
-        assert [view.name for view in await held_locks(engine.log, engine.members)] == [NAME]
+        assert [view.name for view in await list_held_locks(engine.log, engine.members)] == [NAME]
         await holder.kill()
         async with coordinator.lock(NAME, wait=30) as lock:
             assert lock.token > token

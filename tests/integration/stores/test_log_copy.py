@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Incident, Word
 from syncpoint.coordinator.log.journal import SagaUndecided
-from syncpoint.coordinator.model import EndingKind, Verdict
+from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance import test_journal_agreement, test_log_agreement
 from tests.conformance.log_suite import Place
@@ -36,7 +36,9 @@ async def lived_in(url: str, agreement: object) -> tuple[object, list[object]]:
             await asker.call()(log)
     await log.register("accounts", "a database", 5)
     await log.remember("accounts", "its past")
-    await log.report(Incident("a gid", "accounts", EndingKind.HEURISTIC_ROLLBACK, "evidence", 5))
+    await log.report(
+        Incident("a gid", "accounts", BranchOutcomeKind.HEURISTIC_ROLLBACK, "evidence", 5)
+    )
     await log.give_word(Word("a gid", Verdict.COMMIT, "seen", "ann", 6))
     found = await standing(log, asker, agreement)
     await place.close()

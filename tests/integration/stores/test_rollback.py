@@ -11,10 +11,10 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Stands
+from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
 from syncpoint.coordinator.log.incidents import is_restore
 from syncpoint.coordinator.log.sqlite.restore import restore
-from syncpoint.coordinator.members.base import Beat
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from tests.conformance.log_suite import Place
 from tests.support.etcd import new_prefix
@@ -26,7 +26,7 @@ COMMIT = Decision(Verdict.COMMIT)
 
 async def decide(place, log):
     transaction = place.draw()
-    assert isinstance(await log.propose(Proposal(transaction, COMMIT)), Stands)
+    assert isinstance(await log.propose(Proposal(transaction, COMMIT)), Recorded)
     return transaction
 
 
@@ -73,7 +73,7 @@ async def test_rollback_is_recorded_once_the_store_answers_again(monkeypatch, ca
         raise LogUnavailable("connection refused")
 
     with monkeypatch.context() as patch:
-        patch.setattr(OptimisticLog, "_look", unavailable)
+        patch.setattr(OptimisticLog, "_read_origin", unavailable)
         with pytest.raises(LogUnavailable, match=r"not recorded.*syncpoint log restored"):
             await log.incidents()
     await until_logged(caplog)
@@ -120,7 +120,7 @@ async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
     lost = await decide(place, await place.open())
     await place.close()
     for _ in range(2):  # the second heartbeat reads the revision of the first
-        await coordinator.engine().members.beat(Beat(clock_ms=0, count=0))
+        await coordinator.engine().members.send_heartbeat(Heartbeat(clock_ms=0, count=0))
     await asyncio.to_thread(consul_snapshot, consul, snapshot)
     await until_logged(caplog)
     await coordinator.close()
@@ -131,7 +131,7 @@ async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
 async def test_zookeeper_backup_is_recorded_through_a_new_session(tmp_path):
     with EmbeddedZooKeeper() as zookeeper:
         server, url = zookeeper[0], zookeeper.url()
-        data = server._folder / "data"
+        data = server._directory / "data"
         place = Place(lambda: open_log(url)[0])
         log = await place.open()
         shutil.copytree(data, tmp_path / "backup")

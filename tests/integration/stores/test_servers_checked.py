@@ -10,10 +10,10 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.consul import inspection as of_consul
 from syncpoint.coordinator.log.zookeeper import inspection as of_zookeeper
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.zookeeper.client import ZooKeeper
-from syncpoint.coordinator.zookeeper.messages import Operation
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
-from syncpoint.coordinator.zookeeper.status import ServerStatus, status_of
+from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
+from syncpoint.coordinator.zookeeper.messages import ZooKeeperOperation
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
+from syncpoint.coordinator.zookeeper.status import ZooKeeperStatus, parse_status
 from tests.support.consul import EmbeddedConsul
 from tests.support.etcd import new_prefix
 from tests.support.zookeeper import EmbeddedZooKeeper
@@ -41,9 +41,9 @@ async def test_a_single_consul_is_told(consul: EmbeddedConsul) -> None:
 
 
 async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZooKeeper) -> None:
-    client = ZooKeeper(ZooKeeperPlace.parse(zookeeper.url(new_prefix())))
+    client = ZooKeeperStore(ZooKeeperURL.parse(zookeeper.url(new_prefix())))
     await client.open()
-    error, _ = await client._ask(Operation(222, b""), 5.0)
+    error, _ = await client._request(ZooKeeperOperation(222, b""), 5.0)
     with pytest.raises(ConfigurationError, match=r"too old: a log needs 3\.8"):
         client._check(error)
     await client.close()
@@ -51,12 +51,12 @@ async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZo
 
 def test_servers_of_zookeeper_that_need_something() -> None:
     answer = "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
-    old = status_of(answer)
-    assert old == ServerStatus((3, 6), "leader", 7)
-    assert status_of("This ZooKeeper instance is not currently serving requests\n") is None
-    full = ServerStatus((3, 9), "follower", 2_000_000)
+    old = parse_status(answer)
+    assert old == ZooKeeperStatus((3, 6), "leader", 7)
+    assert parse_status("This ZooKeeper instance is not currently serving requests\n") is None
+    full = ZooKeeperStatus((3, 9), "follower", 2_000_000)
     answers = {"a:2181": old, "b:2181": full, "c:2181": "refused", "d:2181": None}
-    away, version, servers, space = of_zookeeper.findings_of(answers)
+    away, version, servers, space = of_zookeeper.evaluate_statuses(answers)
     assert away.level is Level.NOTE
     assert away.message == "c:2181 cannot be reached: refused"
     assert version.level is Level.MUST_CHANGE
@@ -68,8 +68,8 @@ def test_servers_of_zookeeper_that_need_something() -> None:
 def test_servers_of_consul_that_need_something() -> None:
     agent = {"Config": {"Version": "1.6.2"}, "DebugConfig": {"ConsulRaftElectionTimeout": "5s"}}
     three = ["10.0.0.1:8300", "10.0.0.2:8300", "10.0.0.3:8300"]
-    servers, version, slow = of_consul.findings_of(three, agent)
+    servers, version, slow = of_consul.evaluate_servers(three, agent)
     assert servers.level is Level.OK
     assert version.level is Level.MUST_CHANGE
     assert "waits 5 s" in slow.message
-    assert [each.subject for each in of_consul.findings_of(three, None)] == ["servers"]
+    assert [each.subject for each in of_consul.evaluate_servers(three, None)] == ["servers"]

@@ -10,17 +10,19 @@ from contextlib import asynccontextmanager
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.stores.operations import Conditional, Delete, Get, Put
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.zookeeper import messages
-from syncpoint.coordinator.zookeeper.client import ZooKeeper
-from syncpoint.coordinator.zookeeper.place import ZooKeeperPlace
+from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
+from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
 from tests.support.etcd import new_prefix
 
 
 @asynccontextmanager
 async def connect(zookeeper, prefix, user=None):
     login = f"{user}:secret@" if user else ""
-    client = ZooKeeper(ZooKeeperPlace.parse(f"zookeeper://{login}{zookeeper[0].address}/{prefix}"))
+    client = ZooKeeperStore(
+        ZooKeeperURL.parse(f"zookeeper://{login}{zookeeper[0].address}/{prefix}")
+    )
     await client.open()
     try:
         yield client
@@ -30,14 +32,16 @@ async def connect(zookeeper, prefix, user=None):
 
 async def write_and_read(client, name="horizon"):
     key = f"{client.place.prefix}/{name}".encode()
-    await client.perform_once(Conditional(then=(Put(key, b"1"),)))
+    await client.perform_once(KVTransaction(then=(Put(key, b"1"),)))
     assert (await client.get(Get(key))).pairs[0].value == b"1"
     return key
 
 
 def only_for(user):
     digest = base64.b64encode(hashlib.sha1(f"{user}:secret".encode()).digest())
-    identity = messages.text(b"digest") + messages.text(user.encode() + b":" + digest)
+    identity = messages.encode_buffer(b"digest") + messages.encode_buffer(
+        user.encode() + b":" + digest
+    )
     return struct.pack(">ii", 1, 31) + identity
 
 
@@ -109,13 +113,13 @@ async def test_page_is_full_if_listed_keys_are_deleted_before_the_read(
     prefix = new_prefix()
     async with connect(zookeeper, prefix) as client:
         keys = [f"{prefix}/past/{number}".encode() for number in range(10)]
-        await client.perform(Conditional(then=tuple(Put(key, b"") for key in keys)))
+        await client.perform(KVTransaction(then=tuple(Put(key, b"") for key in keys)))
         list_ranges, deletes = client._lister.list_ranges, [*map(Delete, keys[:deleted])]
 
         async def delete_after_listing(*arguments):
             listed = await list_ranges(*arguments)
             if listed and deletes:
-                await client.perform(Conditional(then=tuple(deletes)))
+                await client.perform(KVTransaction(then=tuple(deletes)))
                 deletes.clear()
             return listed
 

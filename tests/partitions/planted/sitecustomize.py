@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import time
 
-from syncpoint.coordinator.engine.engine import Engine
-from syncpoint.coordinator.log.shared.log import SharedLog
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.log.shared.log import KeyValueLog
 from syncpoint.postgres import PostgreSQL
 
 SLOW_SECONDS = 2.5
-_commit, _join = PostgreSQL.commit, Engine.join
+_commit, _join = PostgreSQL.commit, TransactionEngine.add_participant
 _slow_requests = []
 
 
@@ -38,9 +38,9 @@ async def commit(self, branch):
 
 def join(self, participant):
     _join(self, participant)
-    self.prompt = {}  # The fast path would bypass `commit`.
+    self.fast_path = {}  # The fast path would bypass `commit`.
 
 
 for name in ("propose", "scan", "incidents", "read_key"):
-    setattr(SharedLog, name, watch(getattr(SharedLog, name)))
-PostgreSQL.commit, Engine.join = commit, join
+    setattr(KeyValueLog, name, watch(getattr(KeyValueLog, name)))
+PostgreSQL.commit, TransactionEngine.add_participant = commit, join

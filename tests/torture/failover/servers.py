@@ -52,13 +52,13 @@ class Member(EmbeddedServer):
 
     def back_up(self) -> None:
         self.stop()
-        subprocess.run(["cp", "-a", self._data, self._folder / "backup"], check=True)
+        subprocess.run(["cp", "-a", self._data, self._directory / "backup"], check=True)
         self.start()
 
     def restore(self) -> None:
         self.stop("immediate")
         subprocess.run(["rm", "-r", self._data], check=True)
-        (self._folder / "backup").rename(self._data)
+        (self._directory / "backup").rename(self._data)
         self.start()
 
 
@@ -121,7 +121,7 @@ class Pooler(Pgbouncer):
     """A pgbouncer that can be pointed at another server without closing client connections."""
 
     def redirect(self, old_port: int, new_port: int) -> None:
-        config = self[0]._folder / "ini"
+        config = self[0]._directory / "ini"
         config.write_text(config.read_text().replace(f" port={old_port} ", f" port={new_port} "))
         self[0]._signal(signal.SIGHUP)
 

@@ -11,16 +11,16 @@ import sys
 from pathlib import Path
 
 from syncpoint.coordinator import TransactionError
-from syncpoint.coordinator.commands.demo.traffic import AT_ONCE, orders
+from syncpoint.coordinator.commands.demo.traffic import CONCURRENCY, generate_transfers
 from syncpoint.coordinator.commands.demo.transfer import open_service
 
-TELLING_SECONDS = 0.1
-PAUSE_SECONDS = 0.05
+REPORT_INTERVAL = 0.1
+ERROR_DELAY = 0.05
 
 
-async def _work(config: Path) -> None:
+async def _run_load(config: Path) -> None:
     coordinator, transfer = open_service(config)
-    transfers, stop, committed = orders(), asyncio.Event(), 0
+    transfers, stop, committed = generate_transfers(), asyncio.Event(), 0
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
     async def client() -> None:
@@ -30,19 +30,19 @@ async def _work(config: Path) -> None:
                 await transfer(*next(transfers))
                 committed += 1
             except TransactionError:
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(ERROR_DELAY)
 
     async def report_progress() -> None:
         while not stop.is_set():
             print(committed, flush=True)
-            await asyncio.sleep(TELLING_SECONDS)
+            await asyncio.sleep(REPORT_INTERVAL)
 
     async with coordinator, asyncio.TaskGroup() as tasks:
         tasks.create_task(report_progress())
-        for _ in range(AT_ONCE):
+        for _ in range(CONCURRENCY):
             tasks.create_task(client())
     print(committed, flush=True)
 
 
 if __name__ == "__main__":
-    asyncio.run(_work(Path(sys.argv[1])))
+    asyncio.run(_run_load(Path(sys.argv[1])))

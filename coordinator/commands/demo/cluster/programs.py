@@ -10,20 +10,20 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.server import Server, Servers, free_ports
+from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
 
 _POLL_SECONDS = 0.05
-_ANSWER_SECONDS_MAX = 5.0
+_RESPONSE_TIMEOUT = 5.0
 
 
-class Program(Server):
+class DemoProcess(ClusterNode):
     """One coordinator process, or the service process."""
 
     @property
     def is_ready(self) -> bool:
         """True if the coordinator's `/readyz` reports that recovery is running."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_ANSWER_SECONDS_MAX)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_RESPONSE_TIMEOUT)
         with suppress(OSError, http.client.HTTPException):
             try:
                 connection.request("GET", "/readyz")
@@ -39,25 +39,25 @@ class Program(Server):
         return int(tokens[-1]) if tokens and tokens[-1].isdigit() else 0
 
 
-class Programs(Servers[Program]):
+class DemoProcessGroup(EmbeddedCluster[DemoProcess]):
     """Processes of Python modules that read the same configuration file."""
 
     def __init__(self, name: str, count: int, config: Path) -> None:
-        super().__init__(name, [Program(self, number) for number in range(1, count + 1)])
+        super().__init__(name, [DemoProcess(self, number) for number in range(1, count + 1)])
         self._config = str(config)
 
     def prepare(self) -> None:
         """Do nothing: Python needs no installation."""
 
-    def _lay_out(self) -> None:
+    def _configure(self) -> None:
         for program, port in zip(self.each, free_ports(len(self.each)), strict=True):
             program.port = port
 
     @abstractmethod
-    def _is_ready(self, server: Program) -> bool:
+    def _is_ready(self, server: DemoProcess) -> bool:
         """Return whether the process is ready."""
 
-    def _wait_until_ready(self, servers: Sequence[Program], deadline: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[DemoProcess], deadline: float) -> None:
         for server in servers:
             while not self._is_ready(server):
                 if not server.is_running or time.monotonic() > deadline:
@@ -67,27 +67,27 @@ class Programs(Servers[Program]):
                 time.sleep(_POLL_SECONDS)
 
 
-class Coordinators(Programs):
+class CoordinatorProcesses(DemoProcessGroup):
     """A group of `syncpoint serve` processes."""
 
     def __init__(self, count: int, config: Path) -> None:
         super().__init__("coordinator", count, config)
 
-    def _command(self, server: Program) -> Sequence[str]:
+    def _command(self, server: DemoProcess) -> Sequence[str]:
         module = [sys.executable, "-m", "syncpoint", "serve"]
         return [*module, "--config", self._config, "--port", str(server.port)]
 
-    def _is_ready(self, server: Program) -> bool:
+    def _is_ready(self, server: DemoProcess) -> bool:
         return server.is_ready
 
 
-class Service(Programs):
+class ServiceProcess(DemoProcessGroup):
     """The process that runs transfers continuously."""
 
     def __init__(self, config: Path) -> None:
         super().__init__("service", 1, config)
 
-    def _command(self, server: Program) -> Sequence[str]:
+    def _command(self, server: DemoProcess) -> Sequence[str]:
         return [
             sys.executable,
             "-m",
@@ -95,5 +95,5 @@ class Service(Programs):
             self._config,
         ]
 
-    def _is_ready(self, server: Program) -> bool:
+    def _is_ready(self, server: DemoProcess) -> bool:
         return server.committed > 0

@@ -14,148 +14,157 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.commands.demo.cluster.programs import Coordinators, Service
-from syncpoint.coordinator.commands.demo.cluster.watching import Watched, Watcher
-from syncpoint.coordinator.commands.demo.narrator import Narrator, comparison
-from syncpoint.coordinator.commands.demo.stage import Stage, set_stage
-from syncpoint.coordinator.commands.demo.story import told
-from syncpoint.coordinator.commands.output import results
+from syncpoint.coordinator.commands.demo.cluster.programs import (
+    CoordinatorProcesses,
+    ServiceProcess,
+)
+from syncpoint.coordinator.commands.demo.cluster.watching import DemoMonitor, PeriodStats
+from syncpoint.coordinator.commands.demo.narrator import DemoReporter, build_comparison_table
+from syncpoint.coordinator.commands.demo.stage import DemoEnvironment, start_environment
+from syncpoint.coordinator.commands.demo.story import run_scenario
+from syncpoint.coordinator.commands.output import stdout_console
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.server import Server
+from syncpoint.coordinator.embedded.server import ClusterNode
 
 COORDINATORS = NODES = 3
-CALM_SECONDS = 3.0
-STOP_SECONDS_MAX = 10.0
-STOPPED_SECONDS = 0.05
+OBSERVATION_SECONDS = 3.0
+PAUSE_TIMEOUT = 10.0
+IN_FLIGHT_DELAY = 0.05
 """Seconds for which the requests of a paused service may still be in flight."""
 
 
 def run() -> int:
     """Run the demo; return 0 if every result was as expected, otherwise 1."""
-    reporter = Narrator(results())
-    return told(reporter, lambda: _tell(reporter))
+    reporter = DemoReporter(stdout_console())
+    return run_scenario(reporter, lambda: _run_chapters(reporter))
 
 
-class Cluster(msgspec.Struct):
+class DemoCluster(msgspec.Struct):
     """The demo's running components and their monitor."""
 
-    stage: Stage
+    env: DemoEnvironment
     etcd: EmbeddedEtcd
-    coordinators: Coordinators
-    service: Service
-    watcher: Watcher
+    coordinators: CoordinatorProcesses
+    service: ServiceProcess
+    monitor: DemoMonitor
 
 
-def _tell(reporter: Narrator) -> None:
+def _run_chapters(reporter: DemoReporter) -> None:
     reporter.title("Syncpoint: recovery by itself")
-    reporter.say(
+    reporter.paragraph(
         "Three etcd nodes store the decisions, and three coordinators recover abandoned "
         "transactions. Any of them may die, and so may the service, in the middle of its "
         "transfers."
     )
     reporter.chapter("Real servers")
     with ExitStack() as stack:
-        cluster = _start(reporter, stack)
+        cluster = _start_cluster(reporter, stack)
         reporter.chapter("Transfers, and kill -9")
-        monitor = cluster.watcher
-        monitor.head()
-        monitor.begin()
-        monitor.watch(CALM_SECONDS)
+        monitor = cluster.monitor
+        monitor.print_header()
+        monitor.start_period()
+        monitor.watch(OBSERVATION_SECONDS)
         rows = [
-            ("(baseline)", monitor.watched),
-            ("a coordinator", _kill_a_coordinator(reporter, cluster)),
-            ("etcd's leader", _kill_the_leader(reporter, cluster)),
-            ("the service", _kill_the_service(reporter, cluster)),
+            ("(baseline)", monitor.stats),
+            ("a coordinator", _kill_coordinator(reporter, cluster)),
+            ("etcd's leader", _kill_etcd_leader(reporter, cluster)),
+            ("the service", _kill_service(reporter, cluster)),
         ]
         reporter.chapter("Summary of the crashes")
-        _count(reporter, cluster, rows)
+        _print_summary(reporter, cluster, rows)
 
 
-def _start(reporter: Narrator, stack: ExitStack) -> Cluster:
+def _start_cluster(reporter: DemoReporter, stack: ExitStack) -> DemoCluster:
     started = time.monotonic()
     etcd = EmbeddedEtcd(NODES)
     stack.callback(etcd.close)
     starting = stack.enter_context(ThreadPoolExecutor(1)).submit(etcd.start)
-    env = stack.enter_context(set_stage(with_topic=False))
+    env = stack.enter_context(start_environment(with_topic=False))
     starting.result()
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-demo-"))
     config = env.write_config(Path(directory), log=etcd.url())
-    coordinators = stack.enter_context(Coordinators(COORDINATORS, config))
-    service = stack.enter_context(Service(config))
-    reporter.say(
+    coordinators = stack.enter_context(CoordinatorProcesses(COORDINATORS, config))
+    service = stack.enter_context(ServiceProcess(config))
+    reporter.paragraph(
         f"""Started two PostgreSQL {env.version} servers, {NODES} etcd, {COORDINATORS}
         coordinators (syncpoint serve) and a service in {time.monotonic() - started:.1f} s."""
     )
     for program in coordinators.each:
-        reporter.good(f"coordinator {program.number}: http://{program.address}/readyz")
-    reporter.say(f"Total balance of both databases: {env.expected_money:,}.")
-    monitor = Watcher(reporter, env, etcd, coordinators, service)
-    return Cluster(env, etcd, coordinators, service, monitor)
+        reporter.success(f"coordinator {program.number}: http://{program.address}/readyz")
+    reporter.paragraph(f"Total balance of both databases: {env.expected_money:,}.")
+    monitor = DemoMonitor(reporter, env, etcd, coordinators, service)
+    return DemoCluster(env, etcd, coordinators, service, monitor)
 
 
-def _kill_a_coordinator(reporter: Narrator, cluster: Cluster) -> Watched:
-    return _kill(reporter, cluster, cluster.coordinators[0], "coordinator 1", lambda: True)
+def _kill_coordinator(reporter: DemoReporter, cluster: DemoCluster) -> PeriodStats:
+    return _kill_and_restart(
+        reporter, cluster, cluster.coordinators[0], "coordinator 1", lambda: True
+    )
 
 
-def _kill_the_leader(reporter: Narrator, cluster: Cluster) -> Watched:
+def _kill_etcd_leader(reporter: DemoReporter, cluster: DemoCluster) -> PeriodStats:
     leader = cluster.etcd.leader()
-    before = cluster.watcher.committed
+    before = cluster.monitor.committed
 
     def has_resumed() -> bool:
-        return cluster.watcher.committed > before
+        return cluster.monitor.committed > before
 
-    return _kill(reporter, cluster, leader, f"etcd number {leader.number}, the leader", has_resumed)
+    return _kill_and_restart(
+        reporter, cluster, leader, f"etcd number {leader.number}, the leader", has_resumed
+    )
 
 
-def _kill_the_service(reporter: Narrator, cluster: Cluster) -> Watched:
+def _kill_service(reporter: DemoReporter, cluster: DemoCluster) -> PeriodStats:
     def all_ended() -> bool:
-        return cluster.stage.in_doubt()[0] == 0
+        return cluster.env.in_doubt()[0] == 0
 
-    _stop_with_votes(reporter, cluster)
-    return _kill(reporter, cluster, cluster.service[0], "the service", all_ended)
+    _pause_while_prepared(reporter, cluster)
+    return _kill_and_restart(reporter, cluster, cluster.service[0], "the service", all_ended)
 
 
-def _stop_with_votes(reporter: Narrator, cluster: Cluster) -> None:
+def _pause_while_prepared(reporter: DemoReporter, cluster: DemoCluster) -> None:
     """Pause the service while it has prepared branches."""
-    deadline = time.monotonic() + STOP_SECONDS_MAX
+    deadline = time.monotonic() + PAUSE_TIMEOUT
     while True:
         cluster.service.pause()
-        time.sleep(STOPPED_SECONDS)
-        if cluster.stage.in_doubt()[0]:
+        time.sleep(IN_FLIGHT_DELAY)
+        if cluster.env.in_doubt()[0]:
             return
         cluster.service.resume()
         reporter.expect(time.monotonic() < deadline, "no branch of the service is ever prepared")
-        time.sleep(STOPPED_SECONDS)
+        time.sleep(IN_FLIGHT_DELAY)
 
 
-def _kill(
-    reporter: Narrator,
-    cluster: Cluster,
-    victim: Server,
+def _kill_and_restart(
+    reporter: DemoReporter,
+    cluster: DemoCluster,
+    victim: ClusterNode,
     name: str,
     has_recovered: Callable[[], bool],
-) -> Watched:
+) -> PeriodStats:
     """Kill `victim`, wait until the cluster has recovered without it, and restart it."""
-    monitor = cluster.watcher
-    stats = monitor.begin()
-    reporter.bad(f"kill -9: {name}")
+    monitor = cluster.monitor
+    stats = monitor.start_period()
+    reporter.failure(f"kill -9: {name}")
     victim.kill()
-    monitor.watch(CALM_SECONDS)
-    monitor.until(has_recovered, f"recovery without {name}")
+    monitor.watch(OBSERVATION_SECONDS)
+    monitor.watch_until(has_recovered, f"recovery without {name}")
     with ThreadPoolExecutor(1) as starter:
         started = starter.submit(victim.start)
-        monitor.until(started.done, f"another start of {name}")
+        monitor.watch_until(started.done, f"another start of {name}")
         started.result()
-    reporter.good(f"started again: {name.partition(',')[0]}")
-    monitor.watch(CALM_SECONDS)
+    reporter.success(f"started again: {name.partition(',')[0]}")
+    monitor.watch(OBSERVATION_SECONDS)
     return stats
 
 
-def _count(reporter: Narrator, cluster: Cluster, rows: list[tuple[str, Watched]]) -> None:
+def _print_summary(
+    reporter: DemoReporter, cluster: DemoCluster, rows: list[tuple[str, PeriodStats]]
+) -> None:
     cluster.service.stop()
-    env = cluster.stage
-    cluster.watcher.until(lambda: env.in_doubt()[0] == 0, "the end of the last transfers")
-    snapshot = env.look()
+    env = cluster.env
+    cluster.monitor.watch_until(lambda: env.in_doubt()[0] == 0, "the end of the last transfers")
+    snapshot = env.snapshot()
     reporter.expect(snapshot.money == env.expected_money, f"the money is {snapshot.money:,} now")
     reporter.expect(not snapshot.branches, f"in doubt: {snapshot.branches}")
     columns = ["longest without a transfer", "longest in doubt"]
@@ -163,8 +172,8 @@ def _count(reporter: Narrator, cluster: Cluster, rows: list[tuple[str, Watched]]
         (label, f"{stats.longest_pause:.1f} s", f"{stats.longest_in_doubt:.1f} s")
         for label, stats in rows
     ]
-    reporter.table(comparison("Killed with kill -9", columns, cells))
-    reporter.good(
-        f"{cluster.watcher.committed:,} transfers. Total balance: {snapshot.money:,}. Nothing is "
+    reporter.table(build_comparison_table("Killed with kill -9", columns, cells))
+    reporter.success(
+        f"{cluster.monitor.committed:,} transfers. Total balance: {snapshot.money:,}. Nothing is "
         "left in doubt. The only manual work was to restart the service."
     )
