@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import (
-    AlreadyDecided,
-    AnotherRequest,
-    CompensationFailed,
-    ConfigurationError,
-    HeuristicOutcome,
-    IdempotencyKeyConflict,
-    LockLost,
-    LockNotTaken,
-    LockTimeout,
-    LogUnavailable,
-    NoSuchSaga,
-    OutcomeUnknown,
-    PayloadCodecError,
-    ProtocolError,
-    SagaCompensated,
-    SagaEnded,
-    StepFailed,
-    TransactionAborted,
-    TransactionError,
-)
-from syncpoint.coordinator.locks.lock import Lock
-from syncpoint.coordinator.model import Outcome, Status, TransactionId
-from syncpoint.coordinator.runtime.payloads import PayloadCodec
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+if __name__ == "coordinator":  # Imported from a checkout by the name of release 0.1.0.
+    from syncpoint.former import load_package
+
+    load_package(__name__)
+else:
+    from .config import Settings
+    from .coordinator import Coordinator
+    from .errors import (
+        AlreadyDecided,
+        AnotherRequest,
+        CompensationFailed,
+        ConfigurationError,
+        HeuristicOutcome,
+        IdempotencyKeyConflict,
+        LockLost,
+        LockNotTaken,
+        LockTimeout,
+        LogUnavailable,
+        NoSuchSaga,
+        OutcomeUnknown,
+        PayloadCodecError,
+        ProtocolError,
+        SagaCompensated,
+        SagaEnded,
+        StepFailed,
+        TransactionAborted,
+        TransactionError,
+    )
+    from .locks.lock import Lock
+    from .model import Outcome, Status, TransactionId
+    from .runtime.payloads import PayloadCodec
+    from .transaction.transaction import GlobalTransaction
 
 __all__ = [
     "AlreadyDecided",
@@ -59,8 +64,3 @@ __all__ = [
     "TransactionError",
     "TransactionId",
 ]
-
-if __name__ == "coordinator":  # Imported from a checkout by the name of release 0.1.0.
-    from syncpoint.former import load_package
-
-    load_package(__name__)

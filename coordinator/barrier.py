@@ -17,8 +17,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
-from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.participant import Finding
+from .model import RunId
+from .participant import Finding
 
 
 class BarrierRow(msgspec.Struct, frozen=True):

@@ -16,18 +16,18 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.recovery import SweepResult
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.locks.lock import BlockingLock
-from syncpoint.coordinator.model import Status
-from syncpoint.coordinator.runtime.threads import BLOCKED_LOOP_TIMEOUT, LoopThread, run_on_loop
-from syncpoint.coordinator.transaction.context import ensure_no_running_loop, wrong_context_manager
-from syncpoint.coordinator.transaction.decorator import get_function_name
-from syncpoint.coordinator.transaction.scope import BlockingTransactionScope
+from .engine.engine import TransactionEngine
+from .engine.recovery import SweepResult
+from .errors import ConfigurationError, TransactionError
+from .locks.lock import BlockingLock
+from .model import Status
+from .runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, LoopThread, run_on_loop
+from .transaction.context import ensure_no_running_loop, wrong_context_manager
+from .transaction.decorator import get_function_name
+from .transaction.scope import BlockingTransactionScope
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.coordinator import Coordinator
+    from .coordinator import Coordinator
 
 _T = TypeVar("_T")
 F = TypeVar("F", bound=Callable[..., Any])

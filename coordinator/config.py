@@ -20,7 +20,7 @@ from typing import Any, Literal, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
+from .errors import ConfigurationError, did_you_mean
 
 _Table = TypeVar("_Table", bound=msgspec.Struct)
 UnenlistedPolicy = Literal["warn", "refuse", "allow"]

@@ -10,37 +10,36 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
-from syncpoint.coordinator import config
-from syncpoint.coordinator.blocking import BlockingCoordinator
-from syncpoint.coordinator.engine import status
-from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id
-from syncpoint.coordinator.engine.measures import CoordinatorStats
-from syncpoint.coordinator.engine.notes import LogBackedMetadata
-from syncpoint.coordinator.engine.opening import ParticipantRegistry, index_by_name, redacted_repr
-from syncpoint.coordinator.engine.recovery import RecoveryLoop, SweepResult
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.locks.lock import AsyncLock, check_seconds
-from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Log, LogIdentity
-from syncpoint.coordinator.members.base import Membership
-from syncpoint.coordinator.model import Status, parse_transaction_id
-from syncpoint.coordinator.participant import DependentParticipant, Participant, ParticipantBinding
-from syncpoint.coordinator.runtime import asyncio_compat, fork, process_hooks
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.runtime.payloads import PayloadCodec, Payloads, import_codec
-from syncpoint.coordinator.runtime.standstill import LoopWatchdog
-from syncpoint.coordinator.transaction.context import (
+from . import config
+from .blocking import BlockingCoordinator
+from .engine import status
+from .engine.engine import TransactionEngine, generate_member_id
+from .engine.metadata import LogBackedMetadata
+from .engine.participants import ParticipantRegistry, index_by_name, redacted_repr
+from .engine.recovery import RecoveryLoop, SweepResult
+from .engine.stats import CoordinatorStats
+from .errors import ConfigurationError, TransactionError
+from .locks.lock import AsyncLock, check_seconds
+from .log import open_log
+from .log.base import Log, LogIdentity
+from .members.base import Membership
+from .model import Status, parse_transaction_id
+from .participant import DependentParticipant, Participant, ParticipantBinding
+from .runtime import asyncio_compat, fork, process_hooks
+from .runtime.log_setup import log_event
+from .runtime.payloads import PayloadCodec, Payloads, import_codec
+from .runtime.watchdog import LoopWatchdog
+from .transaction.context import (
     ensure_no_transaction_for_lock,
     ensure_not_in_saga_function,
     wrong_context_manager,
 )
-from syncpoint.coordinator.transaction.decorator import F, TransactionalOptions, decorate
-from syncpoint.coordinator.transaction.hooks import CoordinatorExtension
-from syncpoint.coordinator.transaction.keys import check_key
-from syncpoint.coordinator.transaction.locking import CallLocks
-from syncpoint.coordinator.transaction.propagation import Propagation
-from syncpoint.coordinator.transaction.scope import TransactionOptions, TransactionScope
-from syncpoint.coordinator.transaction.unawaited import WARNING_HOOK
+from .transaction.decorator import CallLocks, F, TransactionalOptions, decorate
+from .transaction.hooks import CoordinatorExtension
+from .transaction.idempotency import check_key
+from .transaction.propagation import Propagation
+from .transaction.scope import TransactionOptions, TransactionScope
+from .transaction.unawaited import WARNING_HOOK
 
 logger = logging.getLogger("syncpoint.coordinator")
 

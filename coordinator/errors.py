@@ -30,8 +30,8 @@ from collections.abc import Collection
 from difflib import get_close_matches
 from typing import Any
 
-from syncpoint.coordinator.model import Branch, BranchOutcome, Outcome, TransactionId
-from syncpoint.coordinator.texts import escape_text, shell_quote
+from .model import Branch, BranchOutcome, Outcome, TransactionId
+from .sanitize import escape_text, shell_quote
 
 
 def one_line(text: object) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.model import (
+from .model import (
     FINISHED,
     Branch,
     BranchId,

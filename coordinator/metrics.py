@@ -23,13 +23,13 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
-from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS, CoordinatorStats, Histogram
-from syncpoint.coordinator.engine.recovery import SweepResult
-from syncpoint.coordinator.log.incidents import incident_kind
-from syncpoint.coordinator.model import Outcome, TransactionId, id_floor, id_time_ms
-from syncpoint.coordinator.participant import PreparedSlotReporter
+from .coordinator import Coordinator
+from .engine.engine import TransactionEngine, now_ms
+from .engine.recovery import SweepResult
+from .engine.stats import BUCKET_BOUNDS, CoordinatorStats, Histogram
+from .log.incidents import incident_kind
+from .model import Outcome, TransactionId, id_floor, id_time_ms
+from .participant import PreparedSlotReporter
 
 PREFIX = "syncpoint"
 

@@ -19,8 +19,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.model import (
+from .config import Settings
+from .model import (
     Branch,
     BranchId,
     BranchOutcome,

@@ -24,8 +24,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.events import (
+from .errors import ProtocolError
+from .events import (
     AbortRequested,
     Action,
     AskLastResource,
@@ -51,7 +51,7 @@ from syncpoint.coordinator.events import (
     Rollback,
     Voted,
 )
-from syncpoint.coordinator.model import (
+from .model import (
     ABORT,
     ABORTED_FIRST,
     Branch,
@@ -139,7 +139,7 @@ class TransactionStateMachine:
         cls, transaction: TransactionId, branches: Iterable[Branch]
     ) -> TransactionStateMachine:
         """Create the state of a transaction that recovery found with these prepared branches."""
-        machine = cls(transaction, private=False, handed=True)
+        machine = cls(transaction, private=False, votes_shared=True)
         for branch in branches:
             machine._enlist(Enlisted(branch))
         machine.phase = Phase.IN_DOUBT

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.events import (
+from .errors import ConfigurationError
+from .events import (
     Action,
     AskLastResource,
     ClaimConflict,
@@ -32,12 +32,12 @@ from syncpoint.coordinator.events import (
     Rollback,
     Voted,
 )
-from syncpoint.coordinator.extras import install_command
-from syncpoint.coordinator.model import BranchId, Phase
-from syncpoint.coordinator.protocol import TransactionStateMachine
+from .extras import install_command
+from .model import BranchId, Phase
+from .protocol import TransactionStateMachine
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.engine.driver import TransactionDriver
+    from .engine.driver import TransactionDriver
 
 _api: Any = None
 _tracer: Any = None

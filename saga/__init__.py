@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.errors import CompensationFailed, SagaCompensated, StepFailed
-from syncpoint.saga.compensation import Unknown
-from syncpoint.saga.model import SagaState, State
-from syncpoint.saga.sagas import Sagas
+if __name__ == "saga":  # Imported from a checkout by the name of release 0.1.0.
+    from syncpoint.former import load_package
+
+    load_package(__name__)
+else:
+    from syncpoint.coordinator.errors import CompensationFailed, SagaCompensated, StepFailed
+
+    from .core.model import SagaState, State
+    from .definition.compensation import Unknown
+    from .sagas import Sagas
 
 __all__ = [
     "CompensationFailed",
@@ -16,8 +22,3 @@ __all__ = [
     "StepFailed",
     "Unknown",
 ]
-
-if __name__ == "saga":  # Imported from a checkout by the name of release 0.1.0.
-    from syncpoint.former import load_package
-
-    load_package(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol, TypeVar
 
-from syncpoint.saga.model import SagaState
+from .core.model import SagaState
 
 T = TypeVar("T", covariant=True)
 

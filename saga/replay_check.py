@@ -15,11 +15,9 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
-from syncpoint.saga import codec, envelopes
-from syncpoint.saga.context import SagaContext
-from syncpoint.saga.course import SagaJournalState
-from syncpoint.saga.dialogue import EventDelivered, FunctionRaised
-from syncpoint.saga.events import (
+
+from .core.commands import EventDelivered, FunctionRaised
+from .core.events import (
     ActivationCompleted,
     ActivationFailed,
     JournalLoaded,
@@ -28,16 +26,19 @@ from syncpoint.saga.events import (
     SagaInput,
     StartFunction,
 )
-from syncpoint.saga.journal_export import StoredJournal
-from syncpoint.saga.loop import verify_asyncio
-from syncpoint.saga.model import JournalEntry, WriterToken
-from syncpoint.saga.newer_code import explain_newer_step
-from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
-from syncpoint.saga.running import EvictableFunction
-from syncpoint.saga.sagas import Sagas
-from syncpoint.saga.service import ServiceIdentity
-from syncpoint.saga.threads import SagaThreadPool
-from syncpoint.saga.values import RecordedByNewerCode
+from .core.model import JournalEntry, WriterToken
+from .core.protocol import SagaPhase, SagaStateMachine
+from .core.service import ServiceIdentity
+from .core.state import SagaJournalState
+from .journal import codec, envelopes
+from .journal.export import StoredJournal
+from .replay.context_variables import SagaContext
+from .replay.loop import verify_asyncio
+from .sagas import Sagas
+from .serialization.values import RecordedByNewerCode
+from .worker.evictable_function import EvictableFunction
+from .worker.newer_code import explain_newer_step
+from .worker.thread_pool import SagaThreadPool
 
 ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable"]
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import msgspec
 
@@ -23,25 +23,105 @@ from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.transaction.context import active_transaction, ensure_no_running_loop
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values import stored
-from syncpoint.saga import codec, envelopes, locks, suspended, working
-from syncpoint.saga.blocking import BlockingSagas
-from syncpoint.saga.by_id import LookupHandle
-from syncpoint.saga.calling import no_barriers_error
-from syncpoint.saga.child_linking import link_to_parent
-from syncpoint.saga.clock import WorkerClock
-from syncpoint.saga.context import ContextVariables, find_conflict
-from syncpoint.saga.definition import SagaRegistry, check_unique_saga_names
-from syncpoint.saga.engine import SagaEngine
-from syncpoint.saga.forgetting import read_start_record
-from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.handles import Handle
-from syncpoint.saga.journals import find_run, resolve_saga_id
-from syncpoint.saga.locks import SagaLock
-from syncpoint.saga.loop import verify_asyncio
-from syncpoint.saga.options import DEFAULT_BACKOFF, MAX_STEP_SECONDS, StepOptions
-from syncpoint.saga.program import ServiceResolver
-from syncpoint.saga.sending import create_event, send_event
-from syncpoint.saga.started import RunHandle
+
+from .child_sagas.linking import link_to_parent
+from .core.service import ServiceResolver
+from .definition.options import DEFAULT_BACKOFF, MAX_STEP_SECONDS, StepOptions
+from .definition.registry import SagaRegistry, check_unique_saga_names
+from .definition.saga import SagaFunction
+from .handles import BlockingHandle, Handle
+from .journal import codec, envelopes
+from .journal.external_events import create_event, send_event
+from .journal.retention import read_start_record
+from .journal.store import find_run, resolve_saga_id
+from .replay import context as within
+from .replay.context_variables import ContextVariables, find_conflict
+from .replay.loop import verify_asyncio
+from .worker import locks, step_context, suspended
+from .worker.clock import WorkerClock
+from .worker.engine import SagaEngine
+from .worker.executor import no_barriers_error
+from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
+from .worker.locks import SagaLock
+
+T = TypeVar("T")
+
+
+class BlockingSagas:
+    """Thread-safe synchronous versions of the methods of `Sagas`."""
+
+    def __init__(self, sagas: Sagas, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        self._sagas = sagas
+        self._wait = wait
+
+    def __call__(self, handle: Handle[Any]) -> BlockingHandle[Any]:
+        """Wrap a handle for use in a thread without an event loop.
+
+        Args:
+            handle: The asynchronous handle.
+
+        Returns:
+            A blocking handle for the same saga.
+        """
+        return BlockingHandleAdapter(handle, self._wait)
+
+    def send(
+        self, saga_id: str, event: str, value: object = None, *, key: str | None = None
+    ) -> None:
+        """Send an event to a saga and block until it is recorded.
+
+        Args:
+            saga_id: The saga's id.
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key. Events with the same name and key are delivered once.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.send`.
+        """
+        self._wait(self._sagas.send(saga_id, event, value, key=key))
+
+    def handle(self, saga_id: str) -> BlockingHandle[Any]:
+        """Get a blocking handle for a saga by id; see `Sagas.handle`.
+
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            A handle whose methods raise `NoSuchSaga` if the saga does not exist.
+        """
+        return self(self._sagas.handle(saga_id))
+
+    @overload
+    def event(self, name: str, *, timeout: float | None = None) -> Any: ...
+
+    @overload
+    def event(self, name: str, kind: type[T], *, timeout: float | None = None) -> T: ...
+
+    @overload
+    def event(self, name: str, kind: Any, *, timeout: float | None = None) -> Any: ...
+
+    def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
+        """Wait for an external event in a synchronous saga function; see `Sagas.event`.
+
+        Args:
+            name: The event's name.
+            kind: The type of its value. By default the value is returned as plain data.
+            timeout: Seconds to wait, or None to wait indefinitely.
+
+        Returns:
+            The event's value.
+
+        Raises:
+            TimeoutError: No event arrived within `timeout`.
+            TransactionError: The caller is not a synchronous saga function.
+        """
+        if within.is_async_saga():
+            raise TransactionError(
+                f"this saga function is a coroutine function: await sagas.event({name!r})"
+            )
+        return within.event(name, kind, timeout=timeout)
+
 
 MAX_SAGA_ID_BYTES = 512
 
@@ -71,9 +151,9 @@ class Sagas(SagaRegistry):
         ConfigurationError: An argument is invalid.
     """
 
-    idempotency_key = staticmethod(working.idempotency_key)
-    step_key = staticmethod(working.step_key)
-    barrier = staticmethod(working.barrier)
+    idempotency_key = staticmethod(step_context.idempotency_key)
+    step_key = staticmethod(step_context.step_key)
+    barrier = staticmethod(step_context.barrier)
 
     def __init__(
         self,
@@ -115,7 +195,7 @@ class Sagas(SagaRegistry):
         )
         async def take_lock(names: list[str], wait: float) -> SagaLock:
             return await locks.acquire_locks(
-                self.engine().engine, working.current_run(), names, wait
+                self.engine().engine, step_context.current_run(), names, wait
             )
 
         self._take_lock = take_lock
@@ -298,7 +378,7 @@ class Sagas(SagaRegistry):
             TransactionError: The value does not match the type that the saga waits for.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        working.check_can_send(event, key)
+        step_context.check_can_send(event, key)
         sent = create_event(event, value, key, self._services.name)
         engine = self.engine()
         run = await resolve_saga_id(engine.journal, _validate_saga_id(saga_id), self._services.name)
@@ -343,7 +423,7 @@ class Sagas(SagaRegistry):
         """
         transaction = active_transaction()
         if saga_id is None and transaction is None:
-            working.reject_unnamed_saga_in_step(saga.name)
+            step_context.reject_unnamed_saga_in_step(saga.name)
         engine = self.engine()
         if transaction is None:
             engine.engine.drain_state.ensure_not_drained(f"saga {saga.name}")

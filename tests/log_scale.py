@@ -19,8 +19,8 @@ from pathlib import Path
 
 from syncpoint.coordinator.log.base import LogIdentity
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.shared.copying import import_log
-from syncpoint.coordinator.log.sqlite.filling import KEYSPACE, open_importer
+from syncpoint.coordinator.log.kv.migrate import import_log
+from syncpoint.coordinator.log.sqlite.migrate import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.log_speed import BigZooKeeper

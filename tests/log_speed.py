@@ -14,9 +14,9 @@ import sys
 from contextlib import ExitStack
 from functools import partial
 
-from syncpoint.coordinator.commands.bench import run
-from syncpoint.coordinator.commands.bench.cases import LOG, POSTGRESQL
-from syncpoint.coordinator.commands.bench.steps import LogFactory
+from syncpoint._bench import runner
+from syncpoint._bench.cases import LOG, POSTGRESQL
+from syncpoint._bench.steps import LogFactory
 from tests.support.clusters import CLUSTERS, MEMBERS
 from tests.support.etcd import new_prefix
 from tests.support.paxos import EmbeddedDatabases
@@ -48,7 +48,7 @@ def main() -> int:
     for name in given.logs.split(","):
         with ExitStack() as stack:
             logs = {} if name == POSTGRESQL else {name: started(name, stack)}
-            failed = run.run(
+            failed = runner.run(
                 clients=[CLIENTS],
                 rounds=given.rounds,
                 seconds=given.seconds,

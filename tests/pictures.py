@@ -21,9 +21,9 @@ from pathlib import Path
 from playwright.sync_api import Page, sync_playwright
 
 from syncpoint import Sagas
-from syncpoint.coordinator.commands.demo.stage import ACCOUNTS, start_environment
-from syncpoint.coordinator.commands.demo.transfer import open_service
-from syncpoint.coordinator.server.principal import Role
+from syncpoint._demo.apps.transfer import open_service
+from syncpoint._demo.environment import ACCOUNTS, start_environment
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import MILLISECONDS_MAX, chromium, log_in, page_of
 from tests.support.daemon import Daemon, daemon
 from tests.support.left import leave

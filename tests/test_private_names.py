@@ -14,8 +14,8 @@ from tests.test_tidy import PACKAGES, name_of, python_files, tree_of
 
 LIBRARIES = {
     "asyncio": "coordinator/runtime/asyncio_compat.py",
-    "sqlalchemy": "participants/postgres/sqlalchemy_compat.py",
-    "aiokafka": "participants/kafka/private.py",
+    "sqlalchemy": "participants/postgres/orm/sqlalchemy_compat.py",
+    "aiokafka": "participants/kafka/client/aiokafka_compat.py",
 }
 OF_OTHERS = {"_getframe", "_current_frames", "_exit", "_mapping", "_meta", "_fields", "_conn"}
 """Documented names of `sys`, `os`, rows, models and named tuples, and one of psycopg's cursors."""

@@ -22,7 +22,7 @@ MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 70
 
 LONGER_FILES = {
-    "saga/protocol.py": "the transition table and its rules must be read together",
+    "saga/core/protocol.py": "the transition table and its rules must be read together",
 }
 """Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
 
@@ -122,7 +122,8 @@ def test_files_have_no_hidden_characters() -> None:
     wrong = [
         relative_path(path)
         for path in (*python_files(*FOLDERS), *markdown_files())
-        if hidden.search(read_text(path)) or (read_text(path) and not read_text(path).endswith("\n"))
+        if hidden.search(read_text(path))
+        or (read_text(path) and not read_text(path).endswith("\n"))
     ]
     assert not wrong
 
@@ -140,6 +141,13 @@ def test_imports_within_a_folder_are_relative(folder: str) -> None:
         and node.module.split(".")[:2] == ["syncpoint", folder]
     ]
     assert not absolute
+
+
+def test_legacy_import_names_are_unused() -> None:
+    # Applications may have their own packages with these names.
+    legacy = re.compile(r"^\s*(from|import) (coordinator|participants|saga)\b", re.MULTILINE)
+    paths = (path for path in python_files(*FOLDERS) if "released" not in path.parts)
+    assert not [relative_path(path) for path in paths if legacy.search(read_text(path))]
 
 
 def test_modules_have_no_import_cycles() -> None:

@@ -11,10 +11,10 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.downloads import retry_download
-from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.extras import install_command
-from syncpoint.coordinator.runtime.files import exclusive_file_lock, print_progress
+from ..errors import ConfigurationError, one_line
+from ..extras import install_command
+from ..runtime.files import exclusive_file_lock, print_progress
+from .downloads import retry_download
 
 CHANNEL = "conda-forge"
 

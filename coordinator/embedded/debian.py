@@ -12,9 +12,9 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.downloads import retry_download
-from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import print_progress
+from ..errors import ConfigurationError, one_line
+from ..runtime.files import print_progress
+from .downloads import retry_download
 
 
 def unpack(package: str, directory: Path) -> Path:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from time import sleep
 from typing import TypeVar
 
-from syncpoint.coordinator.errors import one_line
-from syncpoint.coordinator.runtime.files import print_progress
+from ..errors import one_line
+from ..runtime.files import print_progress
 
 RETRY_DELAYS = (1.0, 2.0, 4.0)
 """Seconds to wait before each retry."""

@@ -16,14 +16,9 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.embedded.etcd_program import CURRENT, find_etcd
-from syncpoint.coordinator.embedded.server import (
-    MAX_START_SECONDS,
-    ClusterNode,
-    EmbeddedCluster,
-    free_ports,
-)
-from syncpoint.coordinator.errors import ConfigurationError, one_line
+from ..errors import ConfigurationError, one_line
+from .etcd_binary import CURRENT, find_etcd
+from .process import MAX_START_SECONDS, ClusterNode, EmbeddedCluster, free_ports
 
 _POLL_SECONDS = 0.01
 _REQUEST_SECONDS = 2.0

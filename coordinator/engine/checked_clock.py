@@ -11,9 +11,9 @@ import logging
 import statistics
 from collections.abc import Callable, Iterable
 
-from syncpoint.coordinator.log.server_clocks import TIMEOUT, TOLERANCE_MS, read_server_clocks
-from syncpoint.coordinator.participant import ClockSource
-from syncpoint.coordinator.runtime.logs import log_event
+from ..log.server_clocks import TIMEOUT, TOLERANCE_MS, read_server_clocks
+from ..participant import ClockSource
+from ..runtime.log_setup import log_event
 
 logger = logging.getLogger("syncpoint.engine")
 

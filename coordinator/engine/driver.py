@@ -16,19 +16,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
-from syncpoint.coordinator.engine.measures import CoordinatorStats
-from syncpoint.coordinator.engine.transaction_log import (
-    LOG_TARGET,
-    DebugTransactionLogger,
-    TransactionLogger,
-)
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    LogFull,
-    ProtocolError,
-    TransactionError,
-)
-from syncpoint.coordinator.events import (
+from ..errors import ConfigurationError, LogFull, ProtocolError, TransactionError
+from ..events import (
     AbortRequested,
     Action,
     AskLastResource,
@@ -51,7 +40,7 @@ from syncpoint.coordinator.events import (
     Rollback,
     Voted,
 )
-from syncpoint.coordinator.log.base import (
+from ..log.base import (
     BelowHorizon,
     ClaimHeld,
     ColocatedLog,
@@ -63,7 +52,7 @@ from syncpoint.coordinator.log.base import (
     ProposalResult,
     Recorded,
 )
-from syncpoint.coordinator.model import (
+from ..model import (
     ABORT,
     ABORTED_FIRST,
     FINISHED,
@@ -77,7 +66,7 @@ from syncpoint.coordinator.model import (
     Vote,
     VoteKind,
 )
-from syncpoint.coordinator.participant import (
+from ..participant import (
     FastPathParticipant,
     LastResource,
     LoggingLastResource,
@@ -85,13 +74,15 @@ from syncpoint.coordinator.participant import (
     Participant,
     SendRequest,
 )
-from syncpoint.coordinator.protocol import TransactionStateMachine
-from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.alarm import wait_with_timeout
-from syncpoint.coordinator.runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
+from ..protocol import TransactionStateMachine
+from ..runtime import failpoint
+from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
+from ..runtime.timers import wait_with_timeout
+from .stats import CoordinatorStats
+from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.tracing import TransactionSpans
+    from ..tracing import TransactionSpans
 
 PREPARE_GRACE_SECONDS = 0.25
 _FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)

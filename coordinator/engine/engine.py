@@ -19,52 +19,33 @@ from typing import Any
 
 from uuid_utils import uuid7
 
-from syncpoint.coordinator import tracing
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine import transaction_log
-from syncpoint.coordinator.engine.checked_clock import CheckedClock
-from syncpoint.coordinator.engine.driver import DriverContext, TransactionDriver
-from syncpoint.coordinator.engine.gate import ConcurrencyLimiter
-from syncpoint.coordinator.engine.measures import CoordinatorStats
-from syncpoint.coordinator.engine.sweep import RecoveryCase
-from syncpoint.coordinator.engine.unlisted import UnlistedParticipant
-from syncpoint.coordinator.errors import (
+from .. import tracing
+from ..config import Settings
+from ..errors import (
     ConfigurationError,
     LogFull,
     LogUnavailable,
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.events import AbortRequested, Published
-from syncpoint.coordinator.log.base import ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
-from syncpoint.coordinator.log.lowered_horizon import tag_id
-from syncpoint.coordinator.members.base import (
-    DrainOrder,
-    Heartbeat,
-    InFlightTransaction,
-    Membership,
-)
-from syncpoint.coordinator.model import (
-    BranchId,
-    Claim,
-    MemberId,
-    Outcome,
-    Phase,
-    TransactionId,
-    id_floor,
-    id_time_ms,
-)
-from syncpoint.coordinator.participant import (
-    ConcurrencyBounded,
-    FastPathParticipant,
-    LoggingLastResource,
-    Participant,
-)
-from syncpoint.coordinator.protocol import TransactionStateMachine
-from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.logs import log_event, log_transaction, retry_level
-from syncpoint.coordinator.runtime.payloads import Payloads
-from syncpoint.coordinator.runtime.retry import RetryMode
+from ..events import AbortRequested, Published
+from ..log.base import ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
+from ..log.lowered_horizon import tag_id
+from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
+from ..model import BranchId, Claim, MemberId, Outcome, Phase, TransactionId, id_floor, id_time_ms
+from ..participant import ConcurrencyBounded, FastPathParticipant, LoggingLastResource, Participant
+from ..protocol import TransactionStateMachine
+from ..runtime import failpoint
+from ..runtime.log_setup import log_event, log_transaction, retry_level
+from ..runtime.payloads import Payloads
+from ..runtime.retry import RetryMode
+from . import transaction_logging
+from .checked_clock import CheckedClock
+from .driver import DriverContext, TransactionDriver
+from .limiter import ConcurrencyLimiter
+from .recovery_rules import RecoveryCase
+from .stats import CoordinatorStats
+from .unlisted import UnlistedParticipant
 
 logger = logging.getLogger("syncpoint.engine")
 
@@ -330,7 +311,7 @@ class TransactionEngine:
         driver = TransactionDriver(
             self, TransactionStateMachine(transaction, claims=claims), deadline=deadline
         )
-        if transaction_log.logger.isEnabledFor(logging.DEBUG):
+        if transaction_logging.logger.isEnabledFor(logging.DEBUG):
             driver.enable_debug_logging(timeout, claims)
         tracing.trace_transaction(driver)
         self.drivers[transaction] = driver
@@ -392,7 +373,7 @@ class TransactionEngine:
         driver = TransactionDriver(context, core, retry_policy=RetryMode.ONCE)
         if case.record is not None:
             driver.known_decision = Recorded(case.record, created=False)
-        if transaction_log.logger.isEnabledFor(logging.DEBUG):
+        if transaction_logging.logger.isEnabledFor(logging.DEBUG):
             driver.enable_debug_logging()
         self.drivers[case.transaction] = driver
         try:

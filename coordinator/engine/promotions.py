@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import logging
 
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
-from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.base import Incident, UndecodableRecord, scan_all_records
-from syncpoint.coordinator.log.incidents import (
+from ..errors import TransactionError
+from ..log.base import Incident, UndecodableRecord, scan_all_records
+from ..log.incidents import (
     advance_timeline,
     decode_timeline,
     format_time,
     promotion_incident,
     timeline_key,
 )
-from syncpoint.coordinator.model import Branch, BranchOutcomeKind, Verdict, id_time_ms
-from syncpoint.coordinator.participant import Promotable
-from syncpoint.coordinator.runtime.logs import log_event
+from ..model import Branch, BranchOutcomeKind, Verdict, id_time_ms
+from ..participant import Promotable
+from ..runtime.log_setup import log_event
+from .engine import TransactionEngine, now_ms
 
 logger = logging.getLogger("syncpoint.recovery")
 

@@ -14,10 +14,25 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from syncpoint.coordinator.engine.driver import TransactionDriver
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
-from syncpoint.coordinator.engine.older_copies import detect_restores
-from syncpoint.coordinator.engine.sweep import (
+from ..errors import LogUnavailable
+from ..log.base import (
+    PAGE_SIZE,
+    DecisionRecord,
+    Incident,
+    Log,
+    RecordUnreadable,
+    UndecodableRecord,
+    scan_all_records,
+)
+from ..members.base import Heartbeat
+from ..members.watch import wait_for_member_failure
+from ..model import Branch, MemberId, Outcome, Phase, TransactionId
+from ..participant import Participant
+from ..runtime.log_setup import log_branch, log_event, log_transaction
+from .driver import TransactionDriver
+from .engine import TransactionEngine, now_ms
+from .recovery_logging import FailedAttempts, RecoveryLogger
+from .recovery_rules import (
     InDoubtTracker,
     RecoveryAssignment,
     RecoveryCase,
@@ -27,23 +42,8 @@ from syncpoint.coordinator.engine.sweep import (
     low_watermark,
     smallest_clock_ms,
 )
-from syncpoint.coordinator.engine.sweep_log import FailedAttempts, RecoveryLogger
-from syncpoint.coordinator.engine.unlisted import UnlistedParticipant
-from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.base import (
-    PAGE_SIZE,
-    DecisionRecord,
-    Incident,
-    Log,
-    RecordUnreadable,
-    UndecodableRecord,
-    scan_all_records,
-)
-from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.lookout import wait_for_member_failure
-from syncpoint.coordinator.model import Branch, MemberId, Outcome, Phase, TransactionId
-from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.logs import log_branch, log_event, log_transaction
+from .restore_detection import detect_restores
+from .unlisted import UnlistedParticipant
 
 logger = logging.getLogger("syncpoint.recovery")
 

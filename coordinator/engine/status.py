@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal
-from syncpoint.coordinator.model import ABORT, Outcome, Status, TransactionId, Verdict
-from syncpoint.coordinator.runtime.logs import log_transaction
+from ..log.base import BelowHorizon, Log, Proposal
+from ..model import ABORT, Outcome, Status, TransactionId, Verdict
+from ..runtime.log_setup import log_transaction
+from .engine import TransactionEngine
 
 logger = logging.getLogger("syncpoint.coordinator")
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.model import Branch, BranchOutcome, Verdict
-from syncpoint.coordinator.participant import LastResource, Participant
+from ..errors import ProtocolError
+from ..model import Branch, BranchOutcome, Verdict
+from ..participant import LastResource, Participant
 
 _T = TypeVar("_T")
 

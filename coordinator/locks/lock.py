@@ -10,18 +10,13 @@ from contextvars import ContextVar, Token
 from types import MappingProxyType, TracebackType
 from typing import Any, Protocol
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    LockLost,
-    ProtocolError,
-    TransactionError,
-)
-from syncpoint.coordinator.locks import rules, taking
-from syncpoint.coordinator.log.base import KeyAttempt
-from syncpoint.coordinator.model import HeldLock, LogId
-from syncpoint.coordinator.runtime import fork
+from ..config import Settings
+from ..engine.engine import TransactionEngine, now_ms
+from ..errors import ConfigurationError, LockLost, ProtocolError, TransactionError
+from ..log.base import KeyAttempt
+from ..model import HeldLock, LogId
+from ..runtime import fork
+from . import acquire, rules
 
 RELEASE_WAIT_SECONDS = 1.0
 """How long the end of a block waits for the log; the release then continues in the background."""
@@ -185,17 +180,17 @@ class Lock:
         deadline = engine.loop.time() + self._wait
         try:
             for name in self.names:
-                acquisition = taking.LockAcquisition(engine, name, engine.member, self.ttl_ms)
+                acquisition = acquire.LockAcquisition(engine, name, engine.member, self.ttl_ms)
                 self._held[name] = await acquisition.acquire(deadline)
         except BaseException:
-            taking.run_in_background(self._release())
+            acquire.run_in_background(self._release())
             raise
 
     async def _renew(self) -> None:
         engine = self.coordinator.engine()
         for lock in self.held:
             held = self._held[lock.name]
-            renewed = await taking.renew(engine, lock.name, held, self.ttl_ms)
+            renewed = await acquire.renew(engine, lock.name, held, self.ttl_ms)
             if renewed is None:
                 raise self.lose(lock.name, "it was taken over before it was renewed")
             self._held[lock.name] = renewed
@@ -206,7 +201,7 @@ class Lock:
         if not held:
             return
         releases = {
-            name: taking.run_in_background(taking.release(engine, name, attempt))
+            name: acquire.run_in_background(acquire.release(engine, name, attempt))
             for name, attempt in held.items()
         }
         # After the ttl a takeover is likely, and the caller must learn of it even from a slow log.
@@ -290,7 +285,7 @@ class AsyncLock(Lock):
         traceback: TracebackType | None,
     ) -> None:
         if self._leave():
-            await asyncio.shield(taking.run_in_background(self._release()))
+            await asyncio.shield(acquire.run_in_background(self._release()))
             self._raise_if_lost(error)
 
 

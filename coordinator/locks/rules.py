@@ -11,15 +11,9 @@ import re
 import unicodedata
 from collections.abc import Sequence
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.base import KeyAttempt
-from syncpoint.coordinator.model import (
-    MemberId,
-    RunId,
-    TransactionId,
-    id_floor,
-    id_time_ms,
-)
+from ..errors import ConfigurationError
+from ..log.base import KeyAttempt
+from ..model import MemberId, RunId, TransactionId, id_floor, id_time_ms
 
 MAX_NAME_BYTES = 512
 _CONTROL = re.compile("[\0-\x1f\x7f]")

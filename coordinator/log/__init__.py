@@ -17,16 +17,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.errors import ConfigurationError
+from ..errors import ConfigurationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from syncpoint.coordinator.log.base import Log
-    from syncpoint.coordinator.log.register import LogState
-    from syncpoint.coordinator.members.base import Heartbeat, Membership
-    from syncpoint.coordinator.model import MemberId
+    from ..members.base import Heartbeat, Membership
+    from ..model import MemberId
+    from .base import Log
+    from .state import LogState
 
 _URL_HINT = (
     "use memory:, memory:NAME, sqlite:///relative.db, sqlite:////absolute/path.db, "
@@ -72,15 +72,15 @@ def open_log(url: str) -> tuple[Log, Membership]:
 
 def get_log_file(url: str) -> Path | None:
     """Return the path of an SQLite log, or None for other logs. Raises like `open_log`."""
-    from syncpoint.coordinator.log.sqlite import SQLiteLog
+    from .sqlite import SQLiteLog
 
     log, _ = open_log(url)
     return log.path if isinstance(log, SQLiteLog) else None
 
 
 def _open_memory(name: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
-    from syncpoint.coordinator.members.local import MemoryMembership
+    from ..members.memory import MemoryMembership
+    from .memory import MemoryLog, new_log_state
 
     if "/" in name or "?" in name:
         raise ConfigurationError(
@@ -95,8 +95,8 @@ def _open_memory(name: str) -> tuple[Log, Membership]:
 
 
 def _open_sqlite(rest: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.log.sqlite import SQLiteLog
-    from syncpoint.coordinator.members.files import FileMembership
+    from ..members.files import FileMembership
+    from .sqlite import SQLiteLog
 
     path = _parse_sqlite_path(rest)
     log = SQLiteLog(path)
@@ -104,10 +104,10 @@ def _open_sqlite(rest: str) -> tuple[Log, Membership]:
 
 
 def _open_etcd(url: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.etcd.client import EtcdStore
-    from syncpoint.coordinator.etcd.place import EtcdURL
-    from syncpoint.coordinator.log.etcd import EtcdLog
-    from syncpoint.coordinator.members.shared import KVMembership
+    from ..members.kv import KVMembership
+    from ..stores.etcd.client import EtcdStore
+    from ..stores.etcd.url import EtcdURL
+    from .etcd import EtcdLog
 
     location = EtcdURL.parse(url)
     log = EtcdLog(location)
@@ -115,10 +115,10 @@ def _open_etcd(url: str) -> tuple[Log, Membership]:
 
 
 def _open_zookeeper(url: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
-    from syncpoint.coordinator.members.shared import KVMembership
-    from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
-    from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
+    from ..members.kv import KVMembership
+    from ..stores.zookeeper.client import ZooKeeperStore
+    from ..stores.zookeeper.url import ZooKeeperURL
+    from .zookeeper import ZooKeeperLog
 
     location = ZooKeeperURL.parse(url)
     log = ZooKeeperLog(location)
@@ -126,10 +126,10 @@ def _open_zookeeper(url: str) -> tuple[Log, Membership]:
 
 
 def _open_consul(url: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.consul.client import ConsulStore
-    from syncpoint.coordinator.consul.place import ConsulURL
-    from syncpoint.coordinator.log.consul import ConsulLog
-    from syncpoint.coordinator.members.shared import KVMembership
+    from ..members.kv import KVMembership
+    from ..stores.consul.client import ConsulStore
+    from ..stores.consul.url import ConsulURL
+    from .consul import ConsulLog
 
     location = ConsulURL.parse(url)
     log = ConsulLog(location)
@@ -137,21 +137,20 @@ def _open_consul(url: str) -> tuple[Log, Membership]:
 
 
 def _open_postgresql(url: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-    from syncpoint.coordinator.log.postgresql.log import PREFIX
-    from syncpoint.coordinator.members.shared import KVMembership
-    from syncpoint.coordinator.postgresql.place import PostgresURL
+    from ..members.kv import KVMembership
+    from ..stores.postgresql.url import PostgresURL
+    from .postgresql import PostgreSQLLog
+    from .postgresql.log import PREFIX
 
     log = PostgreSQLLog(PostgresURL.parse(url))
     return log, KVMembership(PREFIX, log.guarded(log.connect_heartbeats))
 
 
 def _open_paxos(url: str) -> tuple[Log, Membership]:
-    from syncpoint.coordinator.log.paxos import PaxosLog
-    from syncpoint.coordinator.log.paxos.log import PREFIX
-    from syncpoint.coordinator.members.shared import KVMembership
-    from syncpoint.coordinator.paxos.client import PaxosStore
-    from syncpoint.coordinator.paxos.place import PaxosURL
+    from ..members.kv import KVMembership
+    from ..stores.paxos.client import PaxosStore
+    from ..stores.paxos.url import PaxosURL
+    from .paxos import PREFIX, PaxosLog
 
     location = PaxosURL.parse(url)
     return PaxosLog(location), KVMembership(PREFIX, partial(PaxosStore, location))

@@ -21,9 +21,8 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.timing import LatencyObserver
-from syncpoint.coordinator.model import (
+from ..errors import LogUnavailable
+from ..model import (
     BranchId,
     BranchOutcomeKind,
     Claim,
@@ -37,6 +36,7 @@ from syncpoint.coordinator.model import (
     TransactionId,
     Verdict,
 )
+from .timing import LatencyObserver
 
 PAGE_SIZE = 1_000
 """Number of records that are read or purged in one request."""

@@ -19,16 +19,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from syncpoint.coordinator.model import (
-    Branch,
-    BranchId,
-    Decision,
-    LogId,
-    MemberId,
-    TransactionId,
-    Verdict,
-    Xid,
-)
+from ..model import Branch, BranchId, Decision, LogId, MemberId, TransactionId, Verdict, Xid
 
 FORMAT_VERSION = 1
 MAX_RECORD_BYTES = 1024 * 1024

@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from syncpoint.coordinator.log.base import Incident, Log
-from syncpoint.coordinator.model import BranchOutcomeKind
+from ..model import BranchOutcomeKind
+from .base import Incident, Log
 
 DECISION_LOG = "decision log"
 """The `participant` of an incident about the log itself."""

@@ -27,8 +27,8 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
-from syncpoint.coordinator.model import Claim, RunId, SagaStart, TransactionId, parse_transaction_id
+from ..errors import LogUnavailable, ProtocolError
+from ..model import Claim, RunId, SagaStart, TransactionId, parse_transaction_id
 
 MAX_ENTRY_BYTES = 1024 * 1024
 """Maximum size of an entry, or of the body of a start record."""

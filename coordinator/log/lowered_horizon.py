@@ -7,8 +7,8 @@ horizon. An id below the former horizon without the tag still counts as below th
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.base import BelowHorizon, ProposalResult, ReadResult, Recorded
-from syncpoint.coordinator.model import TransactionId, id_floor, id_time_ms
+from ..model import TransactionId, id_floor, id_time_ms
+from .base import BelowHorizon, ProposalResult, ReadResult, Recorded
 
 METADATA_NAME = "\tformer horizon"
 """The log's metadata entry with the former horizon. No participant's name contains a tab."""

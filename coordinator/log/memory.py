@@ -9,9 +9,11 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.base import (
+from ..config import Settings
+from ..errors import LogUnavailable
+from ..model import Claim, LogId, RunId, SagaStart, TransactionId, Verdict
+from ..participant import Finding, Level, LogCheck
+from .base import (
     CompletionMark,
     Incident,
     KeyAttempt,
@@ -24,11 +26,9 @@ from syncpoint.coordinator.log.base import (
     RegisteredResource,
     Word,
 )
-from syncpoint.coordinator.log.journal import SagaPage, SagaRun, TombstoneFactory
-from syncpoint.coordinator.log.register import LogState
-from syncpoint.coordinator.log.timing import LatencyObserver, timed
-from syncpoint.coordinator.model import Claim, LogId, RunId, SagaStart, TransactionId, Verdict
-from syncpoint.coordinator.participant import Finding, Level, LogCheck
+from .journal import SagaPage, SagaRun, TombstoneFactory
+from .state import LogState
+from .timing import LatencyObserver, timed
 
 
 def new_log_state() -> LogState:

@@ -8,20 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.log import codec
-from syncpoint.coordinator.log.base import DecisionRecord, Proposal
-from syncpoint.coordinator.log.codec import pack_branches, pack_transaction, unpack_transaction
-from syncpoint.coordinator.log.journal import check_start
-from syncpoint.coordinator.model import (
-    Claim,
-    HeldLock,
-    LogId,
-    RunId,
-    SagaStart,
-    TransactionId,
-    Verdict,
-)
+from ..errors import ProtocolError
+from ..model import Claim, HeldLock, LogId, RunId, SagaStart, TransactionId, Verdict
+from . import codec
+from .base import DecisionRecord, Proposal
+from .codec import pack_branches, pack_transaction, unpack_transaction
+from .journal import check_start
 
 AWAITED = "awaited"
 """Value of `answer` in a delegated record until the last resource's outcome is recorded."""

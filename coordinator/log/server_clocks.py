@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.paxos.place import PaxosURL
-from syncpoint.coordinator.postgresql.place import PostgresURL
+from ..stores.etcd.url import EtcdURL
+from ..stores.paxos.url import PaxosURL
+from ..stores.postgresql.url import PostgresURL
 
 TIMEOUT = 1.0
 TOLERANCE_MS = 10_000
@@ -25,7 +25,7 @@ async def read_server_clocks(location: object) -> list[int]:
     elif isinstance(location, PaxosURL):
         requests = [_read_postgresql_clock(database) for database in location.databases]
     elif isinstance(location, EtcdURL):
-        from syncpoint.coordinator.etcd.pages import read_clock
+        from ..stores.etcd.http import read_clock
 
         requests = [read_clock(location, endpoint, TIMEOUT) for endpoint in location.endpoints]
     results = await asyncio.gather(*requests, return_exceptions=True)
@@ -33,7 +33,7 @@ async def read_server_clocks(location: object) -> list[int]:
 
 
 async def _read_postgresql_clock(location: PostgresURL) -> int:
-    from syncpoint.coordinator.postgresql.session import StoreSession
+    from ..stores.postgresql.session import StoreSession
 
     session = await StoreSession.open(location, TIMEOUT)
     try:

@@ -9,17 +9,19 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.lra.answers import (
-    SUCCESS_STATUS,
-    CallbackResult,
-    ParticipantResponse,
-    classify_callback,
-    classify_status,
+from syncpoint.participants.lra.protocol import ParticipantStatus
+
+from ..errors import LogUnavailable
+from ..model import MemberId
+from ..runtime.log_setup import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+    retry_level,
 )
-from syncpoint.coordinator.lra.caller import STATUS, CallbackClient
-from syncpoint.coordinator.lra.journal import LRAJournalState, LRAStore
-from syncpoint.coordinator.lra.model import (
+from .callbacks import STATUS, CallbackClient
+from .journal import LRAJournalState, LRAStore
+from .model import (
     AfterDelivered,
     CallbackType,
     ForgetDelivered,
@@ -28,14 +30,13 @@ from syncpoint.coordinator.lra.model import (
     LRAOutcome,
     ParticipantResponded,
 )
-from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.runtime.logs import (
-    describe_error_type,
-    format_traceback_locations,
-    log_event,
-    retry_level,
+from .responses import (
+    SUCCESS_STATUS,
+    CallbackResult,
+    ParticipantResponse,
+    classify_callback,
+    classify_status,
 )
-from syncpoint.participants.lra.wire import ParticipantStatus
 
 logger = logging.getLogger("syncpoint.lra")
 

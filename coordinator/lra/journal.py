@@ -1,21 +1,158 @@
-"""Storage of LRAs in the decision log's saga journals, with compare-and-set updates."""
+"""Storage of LRAs in the decision log's saga journals, with compare-and-set updates.
+
+Binary encoding of an LRA's journal entries.
+
+An entry is a saga journal entry with one extra field, which readers that do not know LRAs ignore.
+They see a saga that they cannot run, either with a pivot step `close` or compensating. Operator
+actions that they append are translated into LRA events here.
+"""
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import reduce
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.log.journal import Journal
-from syncpoint.coordinator.lra import codec
-from syncpoint.coordinator.lra.codec import LRAEntry
-from syncpoint.coordinator.lra.model import LongRunningAction, LRAEvent, LRAStarted
-from syncpoint.coordinator.model import RunId
-from syncpoint.saga.encoded_journal import without_payload_codec
-from syncpoint.saga.model import JournalEvent, SagaFinished
+from syncpoint.participants.lra.protocol import ActionStatus
+from syncpoint.saga.core.model import (
+    CancelRequested,
+    CompensationCause,
+    JournalEvent,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    StepEnded,
+    StepId,
+    StepPolicy,
+    StepResult,
+    StepStarted,
+)
+from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.encoded import without_payload_codec
+
+from ..engine.engine import now_ms
+from ..log.journal import Journal
+from ..model import RunId, SagaStart
+from .model import (
+    FailureAcknowledged,
+    LongRunningAction,
+    LRAEvent,
+    LRAOutcome,
+    LRAStarted,
+    OutcomeRequested,
+)
+
+LRA_MARKER = "LRA"
+"""Stored in the start record in place of a saga's argument digest."""
+
+_CLOSE = StepId("close")
+_URL = re.compile(
+    r"^https?://.*/lra-coordinator/([0-9A-Fa-f]{8}(?:-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12})"
+)
+
+
+class LRAEntry(msgspec.Struct, array_like=True, frozen=True):
+    """One journal entry. `actions` are the LRA events, and `events` their saga equivalents."""
+
+    token: bytes
+    clock_ms: int
+    events: tuple[JournalEvent, ...] = ()
+    actions: tuple[LRAEvent, ...] = ()
+
+
+_decoder = msgspec.msgpack.Decoder(LRAEntry)
+
+
+def build_start_record(run: RunId, client: str) -> SagaStart:
+    """Build an LRA's start record. Its saga id is its run id."""
+    body = codec.encode_start(codec.SagaStartRecord(b"", LRA_MARKER), run=run)
+    return SagaStart(run, run, f"{LRA_MARKER} {client:.200}".strip(), body)
+
+
+def extract_lra_id(text: str) -> str:
+    """Return the run id in an LRA's URL, or any other text unchanged."""
+    match = _URL.search(text)
+    return text if match is None else match[1].lower()
+
+
+def is_lra(start: SagaStart) -> bool:
+    """Return whether a start record belongs to an LRA rather than a saga."""
+    if start.saga != start.run or not start.definition.startswith(LRA_MARKER):
+        return False
+    try:
+        return codec.decode_start(start.body, run=start.run).digest == LRA_MARKER
+    except ValueError:
+        return False
+
+
+def encode(entry: LRAEntry, run: RunId, number: int) -> bytes:
+    """Encode entry `number`; raise `ValueError` if it is too large."""
+    return codec.frame(entry, _entry_label(run, number))
+
+
+def decode(data: bytes, run: RunId, number: int) -> LRAEntry:
+    """Decode an entry, translating operator actions on the equivalent saga into LRA events.
+
+    Raises:
+        ValueError: This version cannot read the entry.
+    """
+    entry = codec.unframe(data, _decoder, _entry_label(run, number))
+    operator_events = () if entry.actions else tuple(_operator_events(entry.events))
+    return msgspec.structs.replace(entry, actions=entry.actions or operator_events)
+
+
+def _entry_label(run: RunId, number: int) -> str:
+    return f"entry {number} of saga run {run}"
+
+
+def _operator_events(events: Sequence[JournalEvent]) -> Iterator[LRAEvent]:
+    for event in events:
+        match event:
+            case CancelRequested(by, reason):
+                yield OutcomeRequested(LRAOutcome.CANCEL, cause=f"{by}: {reason}")
+            case SagaResumed(by):
+                yield FailureAcknowledged(by)
+
+
+def to_saga_events(
+    lra: LongRunningAction, written: Collection[type[JournalEvent]], clock_ms: int
+) -> tuple[JournalEvent, ...]:
+    """Return the saga events that mirror the LRA's state, except for types already `written`."""
+    events: list[JournalEvent] = []
+    if lra.way is LRAOutcome.CANCEL and SagaCompensating not in written:
+        events.append(SagaCompensating(CompensationCause("Cancelled", lra.cause)))
+    is_closing = lra.way is LRAOutcome.CLOSE and lra.is_settled
+    if is_closing and StepStarted not in written:
+        events.append(StepStarted(_CLOSE, _CLOSE, b"null", StepPolicy(pivot=True)))
+    if lra.is_finished:
+        if is_closing:
+            events.append(StepEnded(_CLOSE, StepResult(b"null"), clock_ms))
+        events.append(SagaFinished(_SAGA_STATES[lra.status], b"null"))
+    elif lra.has_failed and not lra.has_pending_callbacks and SagaParked not in written:
+        events.append(SagaParked(f"it is {lra.status}: {_describe_failures(lra)}"))
+    return tuple(events)
+
+
+def _describe_failures(lra: LongRunningAction) -> str:
+    failed = [participant.name for participant in lra.participants if participant.has_failed]
+    return (
+        f"{', '.join(failed)} could not do it, and will not be asked again. Mend by hand what it "
+        "has left behind, then let the action go on, which ends it"
+    )
+
+
+_SAGA_STATES = {
+    ActionStatus.CLOSED: SagaState.COMPLETED,
+    ActionStatus.CANCELLED: SagaState.COMPENSATED,
+    ActionStatus.FAILED_TO_CLOSE: SagaState.FAILED_TO_COMPENSATE,
+    ActionStatus.FAILED_TO_CANCEL: SagaState.FAILED_TO_COMPENSATE,
+}
+
 
 ENTRY_PAGE_SIZE = 500
 
@@ -33,7 +170,7 @@ class LRAJournalState(msgspec.Struct, frozen=True):
     def next_entry(self, events: tuple[LRAEvent, ...]) -> LRAEntry:
         """Build the next journal entry for `events`."""
         clock_ms = now_ms()
-        saga = codec.to_saga_events(self.lra.apply(events), self.saga_event_types, clock_ms)
+        saga = to_saga_events(self.lra.apply(events), self.saga_event_types, clock_ms)
         return LRAEntry(secrets.token_bytes(8), clock_ms, saga, events)
 
     def apply(self, entry: LRAEntry) -> LRAJournalState:
@@ -52,7 +189,7 @@ async def select_journal(journal: Journal, saga: str) -> Journal:
     Daemons read actions without the payload codec, so an encoded entry would strand the action.
     """
     run = await journal.find_saga(saga)
-    is_plain = run is not None and codec.is_lra(run.start)
+    is_plain = run is not None and is_lra(run.start)
     return without_payload_codec(journal) if is_plain else journal
 
 
@@ -73,10 +210,10 @@ class LRAStore:
         empty = LRAJournalState(run)
         entry = empty.next_entry((began, *events))
         updated = empty.apply(entry)
-        data = codec.encode(entry, run, 0)
+        data = encode(entry, run, 0)
         ended_ms = entry.clock_ms if updated.lra.is_finished else None
         await self.journal.start_saga(
-            codec.build_start_record(run, began.client), data, ended_ms=ended_ms
+            build_start_record(run, began.client), data, ended_ms=ended_ms
         )
         first = await self.journal.entries(run, 0, 1)
         return updated if first and first[0] == data else None
@@ -91,7 +228,7 @@ class LRAStore:
         while True:
             page = await self.journal.entries(run, first + len(decoded), ENTRY_PAGE_SIZE)
             for data in page:
-                decoded.append(codec.decode(data, run, first + len(decoded)))
+                decoded.append(decode(data, run, first + len(decoded)))
             if len(page) < ENTRY_PAGE_SIZE:
                 return decoded
 
@@ -122,11 +259,11 @@ class LRAStore:
                 return state
             entry = state.next_entry(events)
             updated = state.apply(entry)
-            data = codec.encode(entry, state.run, state.entries)
+            data = encode(entry, state.run, state.entries)
             ended_ms = entry.clock_ms if updated.lra.is_finished else None
             stored = await self.journal.append(state.run, state.entries, data, ended_ms=ended_ms)
             if stored is None:
                 return None
             if stored == data:
                 return updated
-            state = state.apply(codec.decode(stored, state.run, state.entries))
+            state = state.apply(decode(stored, state.run, state.entries))

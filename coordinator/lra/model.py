@@ -10,14 +10,15 @@ from enum import StrEnum
 
 import msgspec
 
-from syncpoint.coordinator.model import MemberId
-from syncpoint.participants.lra.wire import (
+from syncpoint.participants.lra.protocol import (
     ActionStatus,
     Links,
     ParticipantStatus,
     encode_query,
     without_query,
 )
+
+from ..model import MemberId
 
 
 class LRAOutcome(StrEnum):

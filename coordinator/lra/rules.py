@@ -6,8 +6,9 @@ If another entry gets there first, call the function again with the new state.
 
 from __future__ import annotations
 
-from syncpoint.coordinator.lra.answers import FAILURE_STATUS
-from syncpoint.coordinator.lra.model import (
+from syncpoint.participants.lra.protocol import ActionStatus, Links
+
+from .model import (
     AfterDelivered,
     DeadlineSet,
     FailureAcknowledged,
@@ -23,7 +24,7 @@ from syncpoint.coordinator.lra.model import (
     ParticipantMoved,
     ParticipantResponded,
 )
-from syncpoint.participants.lra.wire import ActionStatus, Links
+from .responses import FAILURE_STATUS
 
 MAX_PARTICIPANTS = 1000
 """Per action, including nested actions and participants that have left."""

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from syncpoint.coordinator.lra.codec import LRAEntry
-from syncpoint.coordinator.lra.model import (
+from syncpoint.saga.core import model
+from syncpoint.saga.core.timeline import Failure, Said, StepLine, Timeline, Work, read_timeline
+
+from .journal import LRAEntry
+from .model import (
     FailureAcknowledged,
     LongRunningAction,
     LRAOutcome,
@@ -14,9 +17,7 @@ from syncpoint.coordinator.lra.model import (
     ParticipantMoved,
     ParticipantResponded,
 )
-from syncpoint.coordinator.lra.rules import SKIPPED
-from syncpoint.saga import model
-from syncpoint.saga.timeline import Failure, Said, StepLine, Timeline, Work, read_timeline
+from .rules import SKIPPED
 
 
 def read_lra_timeline(entries: Sequence[LRAEntry]) -> Timeline:

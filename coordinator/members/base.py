@@ -15,8 +15,8 @@ from typing import Protocol
 
 import msgspec
 
-from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.model import MemberId, TransactionId
+from ..errors import ProtocolError
+from ..model import MemberId, TransactionId
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 

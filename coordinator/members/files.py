@@ -26,19 +26,9 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    LogFull,
-    LogUnavailable,
-    ProtocolError,
-)
-from syncpoint.coordinator.members.base import (
-    MEMBER_ID_PATTERN,
-    Heartbeat,
-    advance_clock,
-    check_can_join,
-)
-from syncpoint.coordinator.model import MemberId
+from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError
+from ..model import MemberId
+from .base import MEMBER_ID_PATTERN, Heartbeat, advance_clock, check_can_join
 
 _JOINING = ".joining-"
 _READ_BYTES = 64 * 1024

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited
-from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.stores.base import KeyValueStore
-from syncpoint.coordinator.stores.operations import (
+from ..model import MemberId
+from ..stores.base import KeyValueStore
+from ..stores.operations import (
     Compare,
     CompareOperator,
     CompareTarget,
@@ -23,6 +22,7 @@ from syncpoint.coordinator.stores.operations import (
     KVTransaction,
     Put,
 )
+from .processes import ProcessIdentity, has_exited
 
 MAX_PURGED = 20
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
 
-from syncpoint.coordinator.runtime.private_names import require_names
+from .private_names import require_names
 
 
 def _running_loop_by_public_api() -> asyncio.AbstractEventLoop | None:

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.texts import escape_text
+from ..errors import ConfigurationError
+from ..sanitize import escape_text
 
 
 def cache_directory() -> Path:

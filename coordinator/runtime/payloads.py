@@ -9,12 +9,8 @@ from functools import reduce
 from pathlib import Path
 from typing import Any, Protocol, cast
 
-from syncpoint.coordinator.errors import ConfigurationError, PayloadCodecError
-from syncpoint.coordinator.runtime.logs import (
-    describe_error_type,
-    format_traceback_locations,
-    log_event,
-)
+from ..errors import ConfigurationError, PayloadCodecError
+from .log_setup import describe_error_type, format_traceback_locations, log_event
 
 logger = logging.getLogger("syncpoint.coordinator")
 

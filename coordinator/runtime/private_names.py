@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 
-from syncpoint.coordinator.errors import ConfigurationError
+from ..errors import ConfigurationError
 
 
 def class_uses(cls: type, name: str) -> bool:

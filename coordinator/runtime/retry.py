@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from enum import Enum
 from typing import TypeVar
 
-from syncpoint.coordinator.errors import ProtocolError
+from ..errors import ProtocolError
 
 _T = TypeVar("_T")
 

@@ -15,16 +15,16 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.metrics import Metrics
-from syncpoint.coordinator.server.access.entrance import Authenticator
-from syncpoint.coordinator.server.access.guard import AccessMiddleware, error_response
-from syncpoint.coordinator.server.access.login import login_routes
-from syncpoint.coordinator.server.access.routes import get_principal, route
-from syncpoint.coordinator.server.desk import APIContext
-from syncpoint.coordinator.server.interface import build_routes
-from syncpoint.coordinator.server.lra import LRACoordinatorAPI
-from syncpoint.coordinator.server.principal import Role
+from ..errors import ConfigurationError
+from ..metrics import Metrics
+from .access.authenticator import Authenticator
+from .access.login import login_routes
+from .access.middleware import AccessMiddleware, error_response
+from .access.principal import Role
+from .access.routes import get_principal, route
+from .api.endpoints import APIContext
+from .api.lra import LRACoordinatorAPI
+from .api.routes import build_routes
 
 
 def create_app(

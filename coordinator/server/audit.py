@@ -24,10 +24,10 @@ from typing import BinaryIO
 
 import msgspec
 
-from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import fsync_path
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.principal import AuthMethod, Principal, Role
+from ..errors import AuditUnavailable, ConfigurationError, one_line
+from ..runtime.files import fsync_path
+from ..runtime.log_setup import log_event
+from .access.principal import AuthMethod, Principal, Role
 
 logger = logging.getLogger("syncpoint.audit")
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from syncpoint.coordinator.server.history import BUCKET_COUNT, BUCKET_MS, TimeBucket
+from .monitor.timeseries import BUCKET_COUNT, BUCKET_MS, TimeBucket
 
 WIDTH, HEIGHT = 600, 120
 RANGES = (20, 60, BUCKET_COUNT)

@@ -16,17 +16,17 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import uvicorn
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.access.entrance import Authenticator
-from syncpoint.coordinator.server.access.limits import MAX_HEADER_BYTES
-from syncpoint.coordinator.server.access.patience import LimitedH11Protocol
-from syncpoint.coordinator.server.app import create_app
-from syncpoint.coordinator.server.desk import APIContext
-from syncpoint.coordinator.server.health import HealthMonitor
-from syncpoint.coordinator.server.lra import LRACoordinatorAPI
-from syncpoint.coordinator.server.principal import Principal
+from ..coordinator import Coordinator
+from ..errors import LogUnavailable
+from ..runtime.log_setup import log_event
+from .access.authenticator import Authenticator
+from .access.http_protocol import LimitedH11Protocol
+from .access.limits import MAX_HEADER_BYTES
+from .access.principal import Principal
+from .api.endpoints import APIContext
+from .api.lra import LRACoordinatorAPI
+from .app import create_app
+from .health import HealthMonitor
 
 logger = logging.getLogger("syncpoint.server")
 

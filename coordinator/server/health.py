@@ -6,8 +6,8 @@ import asyncio
 
 import msgspec
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import LogUnavailable, one_line
+from ..coordinator import Coordinator
+from ..errors import LogUnavailable, one_line
 
 LOG_TIMEOUT = 2.0
 MAX_SWEEP_DELAY = 30.0

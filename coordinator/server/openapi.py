@@ -9,31 +9,33 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.log.base import Word
-from syncpoint.coordinator.members.base import DrainOrder
-from syncpoint.coordinator.model import Verdict
-from syncpoint.coordinator.operating.examining import BlockedSessionDetail
-from syncpoint.coordinator.operating.finished import StateFilter
-from syncpoint.coordinator.operating.locks import LockView, LockWaiter
-from syncpoint.coordinator.operating.next_step import (
-    IncidentChoice,
-    NextActor,
-    NextTransactionAction,
+from syncpoint.saga.child_sagas.relatives import Relative
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.core.timeline import EventLine, Failure, Said, StepLine, Timeline
+from syncpoint.saga.core.timeline import Work as StepWork
+
+from ..admin.detail import BlockedSessionDetail
+from ..admin.history import StateFilter
+from ..admin.locks import LockView, LockWaiter
+from ..admin.next_action import IncidentChoice, NextActor, NextTransactionAction
+from ..admin.sagas import SagaView
+from ..admin.snapshot import BranchView, TransactionViewState
+from ..log.base import Word
+from ..members.base import DrainOrder
+from ..model import Verdict
+from ..participant import Finding, Level
+from .access.principal import Role
+from .api.endpoints import (
+    ACTION_ENDPOINTS,
+    QUERY_ENDPOINTS,
+    ActionEndpoint,
+    AuditQuery,
+    EmptyQuery,
+    QueryEndpoint,
 )
-from syncpoint.coordinator.operating.picture import BranchView, TransactionViewState
-from syncpoint.coordinator.operating.sagas import SagaView
-from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.server.acting import (
-    ActionRequest,
-    BulkTransactionRequest,
-    ResolveRequest,
-)
-from syncpoint.coordinator.server.acting_on_sagas import (
-    BulkSagaRequest,
-    SendEventRequest,
-    SkipRequest,
-)
-from syncpoint.coordinator.server.answers import (
+from .api.saga_actions import BulkSagaRequest, SendEventRequest, SkipRequest
+from .api.sagas import SagaQuery
+from .api.schemas import (
     ActionResult,
     Alert,
     AttentionItem,
@@ -61,24 +63,15 @@ from syncpoint.coordinator.server.answers import (
     TransactionResponse,
     TransactionSummary,
 )
-from syncpoint.coordinator.server.audit import AuditEntry, AuditPage
-from syncpoint.coordinator.server.chronicle import TimelineEvent
-from syncpoint.coordinator.server.desk import (
-    ACTION_ENDPOINTS,
-    QUERY_ENDPOINTS,
-    ActionEndpoint,
-    AuditQuery,
-    EmptyQuery,
-    QueryEndpoint,
+from .api.transactions import (
+    ActionRequest,
+    BulkTransactionRequest,
+    ResolveRequest,
+    TransactionQuery,
 )
-from syncpoint.coordinator.server.history import TimeBucket
-from syncpoint.coordinator.server.principal import Role
-from syncpoint.coordinator.server.reading import TransactionQuery
-from syncpoint.coordinator.server.sagas import SagaQuery
-from syncpoint.saga.family import Relative
-from syncpoint.saga.model import SagaState
-from syncpoint.saga.timeline import EventLine, Failure, Said, StepLine, Timeline
-from syncpoint.saga.timeline import Work as StepWork
+from .audit import AuditEntry, AuditPage
+from .monitor.timeline import TimelineEvent
+from .monitor.timeseries import TimeBucket
 
 REF_TEMPLATE = "#/components/schemas/{name}"
 _REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')

@@ -13,16 +13,9 @@ from typing import Protocol
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
-from syncpoint.coordinator.stores.operations import (
-    Get,
-    GetResult,
-    KVOperation,
-    KVTransaction,
-    KVTransactionResult,
-    PutIfAbsent,
-)
-from syncpoint.coordinator.stores.snapshot import collect_access_set
+from ..errors import ConfigurationError, LogFull, LogUnavailable
+from .operations import Get, GetResult, KVOperation, KVTransaction, KVTransactionResult, PutIfAbsent
+from .snapshot import collect_access_set
 
 REQUEST_SECONDS = 5.0
 """Default time for which a failed request is retried. A leader election takes up to 2 s."""

@@ -13,18 +13,12 @@ from collections.abc import Mapping
 
 import msgspec
 
-from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
-from syncpoint.coordinator.stores.base import StoreLimits, StoreRolledBack
-from syncpoint.coordinator.stores.operations import (
-    GetResult,
-    KeyValue,
-    KVTransaction,
-    KVTransactionResult,
-    PutIfAbsent,
-)
-from syncpoint.coordinator.stores.place import StoreURL
-from syncpoint.coordinator.stores.retrying import RetryingStore
-from syncpoint.coordinator.stores.snapshot import AccessSet, KVSnapshot, collect_access_set
+from ..errors import LogUnavailable, ProtocolError
+from .base import StoreLimits, StoreRolledBack
+from .operations import GetResult, KeyValue, KVTransaction, KVTransactionResult, PutIfAbsent
+from .retrying import RetryingStore
+from .snapshot import AccessSet, KVSnapshot, collect_access_set
+from .url import StoreURL
 
 _MAX_CONFLICT_BACKOFF = 0.02
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from syncpoint.coordinator.stores.snapshot import AccessSet, KeyRange
+from .snapshot import AccessSet, KeyRange
 
 SMALL_TABLE = 256
 """Number of buckets up to which listing all of them costs less than avoiding it."""

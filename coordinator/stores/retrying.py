@@ -9,19 +9,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.stores.base import (
-    INITIAL_BACKOFF,
-    MAX_BACKOFF,
-    REQUEST_SECONDS,
-    is_transient,
-)
-from syncpoint.coordinator.stores.operations import (
-    Get,
-    GetResult,
-    KVTransaction,
-    KVTransactionResult,
-)
+from ..errors import ConfigurationError, LogUnavailable
+from .base import INITIAL_BACKOFF, MAX_BACKOFF, REQUEST_SECONDS, is_transient
+from .operations import Get, GetResult, KVTransaction, KVTransactionResult
 
 ATTEMPT_SECONDS = 2.0
 

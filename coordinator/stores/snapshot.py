@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from syncpoint.coordinator.stores.operations import (
+from .operations import (
     Compare,
     CompareOperator,
     CompareTarget,

@@ -15,21 +15,18 @@ from __future__ import annotations
 
 import secrets
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.testing.atomic import assert_atomic, assert_atomic_blocking
-from syncpoint.coordinator.testing.crash import POINTS, Crash, Crashed, crash_at
-from syncpoint.coordinator.testing.faults import AnswerLost, Fault, lose_answer, refuse, unreachable
-from syncpoint.coordinator.testing.replay import (
-    assert_replays,
-    assert_replays_blocking,
-    check_replay,
-)
-from syncpoint.coordinator.testing.rollback import rolled_back, rolled_back_blocking
-from syncpoint.coordinator.testing.saga_clock import SagaClock, saga_clock
 from syncpoint.participants.memory import Memory, MemoryStore
 from syncpoint.saga.replay_check import ReplayProblem, ReplayReport
+
+from ..config import Settings
+from ..coordinator import Coordinator
+from ..participant import Participant
+from .assertions import assert_atomic, assert_atomic_blocking
+from .clock import SagaClock, saga_clock
+from .crash import POINTS, Crash, Crashed, crash_at
+from .faults import AnswerLost, Fault, lose_answer, refuse, unreachable
+from .replay import assert_replays, assert_replays_blocking, check_replay
+from .rollback import rolled_back, rolled_back_blocking
 
 __all__ = [
     "POINTS",

@@ -13,13 +13,13 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, NoReturn
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.driver import ACTION_HANDLERS, TransactionDriver
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.threads import run_on_loop
-from syncpoint.coordinator.transaction.context import ensure_no_running_loop
+from ..coordinator import Coordinator
+from ..engine.driver import ACTION_HANDLERS, TransactionDriver
+from ..engine.engine import TransactionEngine
+from ..errors import ConfigurationError
+from ..runtime import failpoint
+from ..runtime.loop_thread import run_on_loop
+from ..transaction.context import ensure_no_running_loop
 
 POINTS = tuple(
     f"{effect}:{when}"

@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import DecisionLog, LogMaintenance
-from syncpoint.coordinator.log.journal import Journal
-from syncpoint.coordinator.model import Branch, Verdict, Vote, VoteKind, Xid
-from syncpoint.coordinator.participant import OnePhase, Participant
+from ..coordinator import Coordinator
+from ..errors import ConfigurationError, LogUnavailable
+from ..log.base import DecisionLog, LogMaintenance
+from ..log.journal import Journal
+from ..model import Branch, Verdict, Vote, VoteKind, Xid
+from ..participant import OnePhase, Participant
 
 Method = Callable[..., Awaitable[Any]]
 

@@ -7,11 +7,11 @@ from typing import Protocol
 
 import pytest
 
-from syncpoint.coordinator import testing
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.threads import LoopThread
+from .. import testing
+from ..config import Settings
+from ..coordinator import Coordinator
+from ..participant import Participant
+from ..runtime.loop_thread import LoopThread
 
 
 class MakeCoordinator(Protocol):

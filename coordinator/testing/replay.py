@@ -6,9 +6,10 @@ import asyncio
 from os import PathLike
 from pathlib import Path
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.texts import escape_text
 from syncpoint.saga.replay_check import ReplayReport
+
+from ..coordinator import Coordinator
+from ..sanitize import escape_text
 
 
 async def check_replay(
@@ -30,7 +31,7 @@ async def check_replay(
         ConfigurationError: No saga is defined, or the file or the log is missing or invalid.
         LogUnavailable: The log cannot be read.
     """
-    from syncpoint.coordinator.commands.saga_replay import check
+    from ..cli.commands.saga_replay import check
 
     return await check(coordinator, None if journals is None else Path(journals))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from ..coordinator import Coordinator
+from ..transaction.transaction import GlobalTransaction
 
 
 class _EndOfTest(Exception):

@@ -15,11 +15,11 @@ from types import CodeType
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.runtime import asyncio_compat, places
-from syncpoint.coordinator.transaction import unawaited
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from ..engine.engine import TransactionEngine
+from ..errors import ConfigurationError, TransactionAborted, TransactionError
+from ..runtime import asyncio_compat, frames
+from . import unawaited
+from .transaction import GlobalTransaction
 
 _current: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_transaction", default=None)
 _decorated: WeakSet[CodeType] = WeakSet()
@@ -147,9 +147,9 @@ def register_decorated(function: Callable[..., Any]) -> None:
 
 def _find_bypassed_decorator() -> str:
     """Return the name of a transactional function on the stack that bypassed its decorator."""
-    for frame in places.iter_frames():
+    for frame in frames.iter_frames():
         caller = frame.f_back
-        if frame.f_code in _decorated and (caller is None or not places.is_syncpoint_frame(caller)):
+        if frame.f_code in _decorated and (caller is None or not frames.is_syncpoint_frame(caller)):
             return frame.f_code.co_name
     return ""
 

@@ -11,14 +11,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
-from syncpoint.coordinator.errors import OutcomeUnknown
-from syncpoint.coordinator.model import Outcome, TransactionId
-from syncpoint.coordinator.runtime.logs import (
-    describe_error_type,
-    format_traceback_locations,
-    log_event,
-)
-from syncpoint.coordinator.transaction.unawaited import AwaitTracker
+from ..errors import OutcomeUnknown
+from ..model import Outcome, TransactionId
+from ..runtime.log_setup import describe_error_type, format_traceback_locations, log_event
+from .unawaited import AwaitTracker
 
 logger = logging.getLogger("syncpoint.transactional")
 

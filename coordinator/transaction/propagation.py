@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from enum import Enum, StrEnum
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.context import active_transaction
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from ..engine.engine import TransactionEngine
+from ..errors import ConfigurationError, TransactionError
+from .context import active_transaction
+from .transaction import GlobalTransaction
 
 
 class Propagation(StrEnum):

@@ -14,10 +14,10 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.asked import function_marker
-from syncpoint.coordinator.values.codec import ValueCodec
-from syncpoint.coordinator.values.errors import CodecError
+from ..errors import ConfigurationError, TransactionError
+from ..values.codec import ValueCodec
+from ..values.errors import CodecError
+from .fingerprint_codec import function_marker
 
 MAX_RESULT_BYTES = 64 * 1024
 _DECORATOR_MODULES = (

@@ -17,16 +17,15 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
-from syncpoint.coordinator.locks.lock import current_locks
-from syncpoint.coordinator.model import Claim, Phase, TransactionId
-from syncpoint.coordinator.runtime.alarm import get_deadline_timer
-from syncpoint.coordinator.runtime.logs import log_transaction
-from syncpoint.coordinator.runtime.threads import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked
-from syncpoint.coordinator.transaction import keys
-from syncpoint.coordinator.transaction.asked import CallFingerprint, encode_fingerprint
-from syncpoint.coordinator.transaction.context import (
+from ..engine.engine import TransactionEngine
+from ..errors import OutcomeUnknown, TransactionAborted, TransactionError
+from ..locks.lock import current_locks
+from ..model import Claim, Phase, TransactionId
+from ..runtime.log_setup import log_transaction
+from ..runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked
+from ..runtime.timers import get_deadline_timer
+from . import idempotency
+from .context import (
     active_transaction,
     enclosing_transaction,
     ensure_no_running_loop,
@@ -34,13 +33,14 @@ from syncpoint.coordinator.transaction.context import (
     set_current,
     wrong_context_manager,
 )
-from syncpoint.coordinator.transaction.propagation import (
+from .fingerprint_codec import CallFingerprint, encode_fingerprint
+from .propagation import (
     Propagation,
     PropagationAction,
     get_joinable_transaction,
     resolve_propagation,
 )
-from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalTransaction
+from .transaction import GRACE_SECONDS, GlobalTransaction
 
 _T = TypeVar("_T")
 
@@ -89,7 +89,7 @@ class TransactionScope:
             outer.refuse_unless_of(options.description, blocking=False)
         engine = self._engine()
         if action is PropagationAction.JOIN:
-            keys.ensure_no_key_when_joining(options.key)
+            idempotency.ensure_no_key_when_joining(options.key)
             self._transaction = get_joinable_transaction(engine)
             return self._transaction
         transaction = await begin_transaction(
@@ -183,7 +183,7 @@ class BlockingTransactionScope:
         if outer is not None:
             outer.refuse_unless_of(options.description, blocking=True)
         if action is PropagationAction.JOIN:
-            keys.ensure_no_key_when_joining(options.key)
+            idempotency.ensure_no_key_when_joining(options.key)
             self._transaction = get_joinable_transaction(self._host.engine())
             return self._transaction
         stall_timeout = options.timeout + GRACE_SECONDS
@@ -269,7 +269,7 @@ async def begin_transaction(
     if options.key is None:
         driver = engine.begin(options.timeout, options.claims, options.transaction)
     else:
-        driver = await keys.begin_with_key(engine, options.key, options.timeout)
+        driver = await idempotency.begin_with_key(engine, options.key, options.timeout)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
     if options.fingerprint is not None:
         transaction.asked = encode_fingerprint(options.fingerprint)

@@ -11,8 +11,8 @@ from collections.abc import Coroutine, Sequence
 from logging import DEBUG, INFO
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from syncpoint.coordinator.engine.gate import ConcurrencySlot
-from syncpoint.coordinator.errors import (
+from ..engine.limiter import ConcurrencySlot
+from ..errors import (
     ConfigurationError,
     HeuristicOutcome,
     LockLost,
@@ -22,10 +22,10 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.events import AbortRequested, CommitRequested, Enlisted, Published
-from syncpoint.coordinator.locks.lock import LockHandle
-from syncpoint.coordinator.log.base import Proposal
-from syncpoint.coordinator.model import (
+from ..events import AbortRequested, CommitRequested, Enlisted, Published
+from ..locks.lock import LockHandle
+from ..log.base import Proposal
+from ..model import (
     Branch,
     Decision,
     HeldLock,
@@ -38,22 +38,18 @@ from syncpoint.coordinator.model import (
     Xid,
     id_time_ms,
 )
-from syncpoint.coordinator.runtime import asyncio_compat, fork
-from syncpoint.coordinator.runtime.alarm import get_deadline_timer
-from syncpoint.coordinator.runtime.logs import describe_error_type
-from syncpoint.coordinator.runtime.mutex import Mutex
-from syncpoint.coordinator.runtime.threads import run_on_loop
-from syncpoint.coordinator.transaction import lateness
-from syncpoint.coordinator.transaction.hooks import (
-    AfterCompletionCallback,
-    BeforeCommitCallback,
-    TransactionHooks,
-)
+from ..runtime import asyncio_compat, fork
+from ..runtime.log_setup import describe_error_type
+from ..runtime.loop_thread import run_on_loop
+from ..runtime.mutex import Mutex
+from ..runtime.timers import get_deadline_timer
+from . import timeout_cause
+from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHooks
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.engine.driver import TransactionDriver
-    from syncpoint.coordinator.engine.engine import TransactionEngine
-    from syncpoint.coordinator.participant import Participant
+    from ..engine.driver import TransactionDriver
+    from ..engine.engine import TransactionEngine
+    from ..participant import Participant
 
 _T = TypeVar("_T")
 
@@ -478,14 +474,16 @@ class GlobalTransaction:
             A short-lived task that stores its result in `waits`.
         """
         if self._diagnosis_task is None:
-            self.waits = lateness.describe_blocked_loop(self.deadline)
-            thread_location = lateness.describe_thread(self._thread_id) if self._thread_id else ()
+            self.waits = timeout_cause.describe_blocked_loop(self.deadline)
+            thread_location = (
+                timeout_cause.describe_thread(self._thread_id) if self._thread_id else ()
+            )
             self._diagnosis_task = self.loop.create_task(self._diagnose_timeout(thread_location))
         return self._diagnosis_task
 
     async def _diagnose_timeout(self, thread_location: Sequence[str]) -> None:
         participants = self._engine.participants.values()
-        waits = await lateness.collect_waits(participants, self._driver.core.id)
+        waits = await timeout_cause.collect_waits(participants, self._driver.core.id)
         self.waits = [*waits, *self.waits] or thread_location
 
     async def conclude(self, error: BaseException | None) -> None:
@@ -509,14 +507,14 @@ class GlobalTransaction:
                 self.expired = True
             if self.expired and isinstance(error, Exception | asyncio.CancelledError | None):
                 if self._diagnosis_task is None:  # the body ended before the loop saw the deadline
-                    self.waits = lateness.describe_blocked_loop(self.deadline)
+                    self.waits = timeout_cause.describe_blocked_loop(self.deadline)
                 await self._roll_back(self._deadline_message)
                 if self._diagnosis_task is not None:
                     await asyncio.wait({self._diagnosis_task})
                 if isinstance(error, TransactionAborted):  # an internal wait timed out
                     self.waits = [str(error)]
                 elif error is not None:
-                    self.waits = self.waits or lateness.describe_traceback(error)
+                    self.waits = self.waits or timeout_cause.describe_traceback(error)
                 raise TransactionAborted(
                     self.why_late, transaction_id=self._driver.core.id, retryable=True
                 ) from error

@@ -21,11 +21,11 @@ from types import CoroutineType, FrameType
 from typing import Any, TypeVar
 from weakref import ref
 
-from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.coordinator.runtime.patches import Patch
-from syncpoint.coordinator.runtime.places import SYNCPOINT_PACKAGES, get_package, iter_frames
-from syncpoint.coordinator.runtime.process_hooks import ProcessHook
+from ..errors import TransactionAborted
+from ..runtime import asyncio_compat
+from ..runtime.frames import SYNCPOINT_PACKAGES, get_package, iter_frames
+from ..runtime.patches import Patch
+from ..runtime.process_hooks import ProcessHook
 
 HINT = "so that it never ran: write `await`, or close() the coroutine if it is not to run"
 

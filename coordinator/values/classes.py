@@ -14,7 +14,7 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 from weakref import WeakValueDictionary
 
-from syncpoint.coordinator.values.scalars import MSGSPEC_SCALARS
+from .scalars import MSGSPEC_SCALARS
 
 COLLECTIONS = (list, tuple, set, frozenset, deque)
 MAPPINGS = (dict, OrderedDict, defaultdict, Counter)

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from syncpoint.coordinator.values import plain, records, scalars, stored
-from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS
-from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
-from syncpoint.coordinator.values.hints import UnionMember, describe, reachable_classes
-from syncpoint.coordinator.values.reader import ValueReader
-from syncpoint.coordinator.values.writer import ValueWriter
+from . import plain, records, scalars, stored
+from .classes import COLLECTIONS, MAPPINGS
+from .errors import CodecError, UnknownToThisCode
+from .hints import UnionMember, describe, reachable_classes
+from .reader import ValueReader
+from .writer import ValueWriter
 
 _PLACEHOLDER = "$model"
 

@@ -8,7 +8,7 @@ from functools import lru_cache
 from types import ModuleType
 from typing import Any, get_args
 
-from syncpoint.coordinator.values import records
+from . import records
 
 
 def import_fields(cls: Any) -> frozenset[str]:

@@ -13,15 +13,9 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.values import records, scalars
-from syncpoint.coordinator.values.errors import UnknownToThisCode
-from syncpoint.coordinator.values.hints import (
-    UnionMember,
-    describe,
-    field_annotations,
-    is_typed_dict,
-    reachable_classes,
-)
+from . import records, scalars
+from .errors import UnknownToThisCode
+from .hints import UnionMember, describe, field_annotations, is_typed_dict, reachable_classes
 
 WHAT_CAN_BE_RECORDED = (
     "plain values, dataclasses, msgspec structs and pydantic models can be recorded"

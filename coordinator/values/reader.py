@@ -6,11 +6,11 @@ from collections import defaultdict, deque
 from enum import Enum
 from typing import Any
 
-from syncpoint.coordinator.values import imports, objects, records, scalars, stored
-from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS, find_class
-from syncpoint.coordinator.values.errors import CodecError, UnknownClass, UnknownToThisCode
-from syncpoint.coordinator.values.hints import TypeHint, describe, field_annotations
-from syncpoint.coordinator.values.writer import FACTORY, MAXLEN, SUBCLASSED_SCALARS, UNDECLARED
+from . import imports, objects, records, scalars, stored
+from .classes import COLLECTIONS, MAPPINGS, find_class
+from .errors import CodecError, UnknownClass, UnknownToThisCode
+from .hints import TypeHint, describe, field_annotations
+from .writer import FACTORY, MAXLEN, SUBCLASSED_SCALARS, UNDECLARED
 
 
 class ValueReader:

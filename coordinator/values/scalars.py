@@ -16,8 +16,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from syncpoint.coordinator.values.records import is_from_pydantic
-from syncpoint.coordinator.values.stored import VALUE
+from .records import is_from_pydantic
+from .stored import VALUE
 
 MSGSPEC_SCALARS = (bytes, bytearray, Decimal, UUID, date, timedelta)
 _TEXT_CLASSES = (

@@ -11,10 +11,10 @@ from uuid import UUID
 
 import msgspec
 
-from syncpoint.coordinator.values import imports, objects, plain, records, scalars, stored
-from syncpoint.coordinator.values.classes import COLLECTIONS, MAPPINGS, name_class
-from syncpoint.coordinator.values.errors import CodecError
-from syncpoint.coordinator.values.hints import TypeHint, UnionMember, describe, field_annotations
+from . import imports, objects, plain, records, scalars, stored
+from .classes import COLLECTIONS, MAPPINGS, name_class
+from .errors import CodecError
+from .hints import TypeHint, UnionMember, describe, field_annotations
 
 MAXLEN = "$maxlen"
 FACTORY = "$factory"

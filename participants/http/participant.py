@@ -15,11 +15,12 @@ from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, Transactio
 from syncpoint.coordinator.participant import Finding, ParticipantBinding
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.http.fencing import fence_headers
-from syncpoint.participants.http.inspection import check_service
-from syncpoint.participants.http.messages import CallMessage, MessageSigner
-from syncpoint.participants.http.service import SECOND_PHASE_TIMEOUT, RemoteService
-from syncpoint.participants.http.transports import BlockingTransport, Transport
+
+from .check import check_service
+from .fencing import fence_headers
+from .messages import CallMessage, MessageSigner
+from .remote_service import SECOND_PHASE_TIMEOUT, RemoteService
+from .transports import BlockingTransport, Transport
 
 KEEPALIVE_SECONDS = 1.0
 """How long an idle connection is kept.

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 import httpx
 
-from syncpoint.coordinator.transaction.called import trace_headers
+from syncpoint.coordinator.transaction.remote import trace_headers
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.http.messages import CALL_HEADER
+
+from .messages import CALL_HEADER
 
 if TYPE_CHECKING:
-    from syncpoint.participants.http.participant import Services
+    from .participant import Services
 
 
 class Transport(httpx.AsyncBaseTransport):

@@ -15,11 +15,12 @@ from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.kafka.publisher import BranchProducer
-from syncpoint.participants.kafka.records import Batch, Headers
+
+from .producer.producer import BranchProducer
+from .producer.records import Batch, Headers
 
 if TYPE_CHECKING:
-    from syncpoint.participants.kafka.participant import Kafka
+    from .participant import Kafka
 
 
 class BlockingKafka:

@@ -6,13 +6,8 @@ from collections.abc import Sequence
 
 from aiokafka import TopicPartition  # type: ignore[import-untyped]
 
-from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.messages import (
-    COORDINATOR_ERRORS,
-    KafkaErrorCode,
-    fetch_offsets,
-    format_error_code,
-)
+from .client.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
+from .client.requests import COORDINATOR_ERRORS, KafkaErrorCode, fetch_offsets, format_error_code
 
 
 async def fetch_stable_offsets(

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.engine.opening import check_name, redacted_repr
+from syncpoint.coordinator.engine.participants import check_name, redacted_repr
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     TransactionAborted,
@@ -23,9 +23,10 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.kafka.outbox_table import TABLE, TopicBacklog
-from syncpoint.participants.kafka.records import (
+
+from . import outbox_table
+from .outbox_table import TABLE, TopicBacklog
+from .producer.records import (
     Batch,
     KafkaRecord,
     ProducerOptions,

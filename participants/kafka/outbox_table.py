@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.participants.kafka.records import KafkaRecord
+from .producer.records import KafkaRecord
 
 TABLE = "syncpoint_outbox"
 

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.opening import check_name
+from syncpoint.coordinator.engine.participants import check_name
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.model import (
     FINISHED,
@@ -44,17 +44,18 @@ from syncpoint.coordinator.participant import (
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.kafka import private
-from syncpoint.participants.kafka.blocking import BlockingKafka
-from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable
-from syncpoint.participants.kafka.location import REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
-from syncpoint.participants.kafka.opened import KafkaResourceManager
-from syncpoint.participants.kafka.operating.check import acl_commands, check_cluster
-from syncpoint.participants.kafka.operating.show import describe_branches
-from syncpoint.participants.kafka.outbox import Outbox
-from syncpoint.participants.kafka.publisher import BranchProducer
-from syncpoint.participants.kafka.records import Batch, Headers, KafkaRecord, ProducerOptions
-from syncpoint.participants.kafka.work import READ_ONLY_TOKEN
+
+from .blocking import BlockingKafka
+from .client import aiokafka_compat
+from .client.cluster import KafkaCluster, KafkaUnavailable
+from .config import REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
+from .diagnostics.check import acl_commands, check_cluster
+from .diagnostics.show import describe_branches
+from .outbox import Outbox
+from .producer.producer import BranchProducer
+from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
+from .resource_manager import KafkaResourceManager
+from .twophase.branch import READ_ONLY_TOKEN
 
 _T = TypeVar("_T")
 
@@ -267,7 +268,7 @@ class Kafka:
             ConfigurationError: The participant is already open, or the brokers are unreachable or
                 unsuitable.
         """
-        private.verify()
+        aiokafka_compat.verify()
         manager = self._manager
         if manager is not None and (manager.process != fork.number or manager.loop.is_closed()):
             await self.close()

@@ -28,12 +28,13 @@ from syncpoint.coordinator.errors import (
     TransactionError,
     one_line,
 )
-from syncpoint.coordinator.runtime.logs import describe_error_type, log_event, retry_level
-from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.kafka.connections import KafkaUnavailable
-from syncpoint.participants.kafka.outbox import fetch_rows
-from syncpoint.participants.kafka.outbox_table import TABLE, OutboxRow
-from syncpoint.participants.kafka.participant import Kafka
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
+
+from . import outbox_table
+from .client.pool import KafkaUnavailable
+from .outbox import fetch_rows
+from .outbox_table import TABLE, OutboxRow
+from .participant import Kafka
 
 logger = logging.getLogger("syncpoint.relay")
 

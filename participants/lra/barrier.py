@@ -18,8 +18,9 @@ from types import TracebackType
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.lra.context import ActionRefused, PossibleDuplicate, current_context
-from syncpoint.participants.lra.visit import RequestState, current_request
+
+from .context import ActionRefused, PossibleDuplicate, current_context
+from .request_state import RequestState, current_request
 
 TABLE = """\
 CREATE TABLE IF NOT EXISTS syncpoint_lra (

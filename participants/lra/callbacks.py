@@ -8,16 +8,17 @@ from typing import Any
 from urllib.parse import parse_qs
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.logs import (
+from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     format_traceback_locations,
     log_event,
 )
-from syncpoint.participants.lra.barrier import AlreadyApplied
-from syncpoint.participants.lra.client import STATUSES, LRAClient, RequestSteps, is_daemon_id
-from syncpoint.participants.lra.context import Action, ActionContext, ActionRefused
-from syncpoint.participants.lra.participant import CALLBACK_PATH, Participant
-from syncpoint.participants.lra.wire import CONTEXT, ENDED, PARENT
+
+from .barrier import AlreadyApplied
+from .client import STATUSES, LRAClient, RequestSteps, is_daemon_id
+from .context import Action, ActionContext, ActionRefused
+from .participant import CALLBACK_PATH, Participant
+from .protocol import CONTEXT, ENDED, PARENT
 
 logger = logging.getLogger("syncpoint.lra")
 

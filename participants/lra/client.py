@@ -16,9 +16,10 @@ import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.participants.lra.context import Action, ActionRefused
-from syncpoint.participants.lra.pool import get_pool, get_tls_context
-from syncpoint.participants.lra.wire import RECOVERY, ActionStatus, Links
+
+from .context import Action, ActionRefused
+from .pool import get_pool, get_tls_context
+from .protocol import RECOVERY, ActionStatus, Links
 
 RETRY_DELAYS = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
 """Seconds between attempts, during which another daemon may take over from a dead one."""

@@ -11,10 +11,11 @@ import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.participants.lra.wire import CONTEXT
+
+from .protocol import CONTEXT
 
 if TYPE_CHECKING:
-    from syncpoint.participants.lra.participant import Participant
+    from .participant import Participant
 
 
 class Action(msgspec.Struct, frozen=True):

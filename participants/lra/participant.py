@@ -15,18 +15,12 @@ import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.lra.client import LRAClient, RequestSteps
-from syncpoint.participants.lra.context import (
-    Action,
-    ActionContext,
-    ActionRefused,
-    PossibleDuplicate,
-    current,
-    use_context,
-)
-from syncpoint.participants.lra.endpoints import is_endpoint, shows_error
-from syncpoint.participants.lra.visit import current_request
-from syncpoint.participants.lra.wire import Links
+
+from .client import LRAClient, RequestSteps
+from .context import Action, ActionContext, ActionRefused, PossibleDuplicate, current, use_context
+from .endpoints import is_endpoint, shows_error
+from .protocol import Links
+from .request_state import current_request
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -12,7 +12,7 @@ from functools import cache
 
 import httpx
 
-from syncpoint.participants.lra.tls import create_tls_context
+from .tls import create_tls_context
 
 TIMEOUT_SECONDS = 30.0
 

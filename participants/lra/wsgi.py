@@ -10,22 +10,12 @@ from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Any
 
-from syncpoint.participants.lra.barrier import AlreadyApplied
-from syncpoint.participants.lra.callbacks import (
-    CallbackInvocation,
-    CallbackResponse,
-    CallbackRouter,
-    reject_unverified,
-)
-from syncpoint.participants.lra.context import Action, ActionContext, ActionRefused, use_context
-from syncpoint.participants.lra.participant import Participant
-from syncpoint.participants.lra.visit import (
-    MAX_BODY_BYTES,
-    RequestState,
-    current_request,
-    fingerprint_request,
-)
-from syncpoint.participants.lra.wire import CONTEXT, PARENT
+from .barrier import AlreadyApplied
+from .callbacks import CallbackInvocation, CallbackResponse, CallbackRouter, reject_unverified
+from .context import Action, ActionContext, ActionRefused, use_context
+from .participant import Participant
+from .protocol import CONTEXT, PARENT
+from .request_state import MAX_BODY_BYTES, RequestState, current_request, fingerprint_request
 
 StartResponse = Callable[..., Any]
 Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]

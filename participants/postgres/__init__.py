@@ -5,7 +5,7 @@ from __future__ import annotations
 from syncpoint.coordinator.extras import requires_extra
 
 with requires_extra("postgres"):
-    from syncpoint.participants.postgres.participant import PostgreSQL
-    from syncpoint.participants.postgres.replies import DatabaseUnavailable
+    from .participant import PostgreSQL
+    from .twophase.responses import DatabaseUnavailable
 
 __all__ = ["DatabaseUnavailable", "PostgreSQL"]

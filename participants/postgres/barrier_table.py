@@ -14,8 +14,9 @@ from enum import StrEnum
 
 from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.postgresql.statements import INCARNATION
-from syncpoint.participants.postgres.replication import AWAIT_STANDBYS, LABEL
+from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
+
+from .twophase.replication import AWAIT_STANDBYS, LABEL
 
 TABLE = "syncpoint_barrier"
 

@@ -18,21 +18,18 @@ from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.transaction.decorator import walk_causes
-from syncpoint.participants.postgres import barrier_table
-from syncpoint.participants.postgres.barrier_block import BarrierTransaction, purged_run_error
-from syncpoint.participants.postgres.barrier_table import TABLE, BarrierStatus, BarrierTable
-from syncpoint.participants.postgres.leased import is_transient
-from syncpoint.participants.postgres.onlooker import open_read_only
-from syncpoint.participants.postgres.replication import UNCONFIRMED
-from syncpoint.participants.postgres.replies import (
-    DatabaseUnavailable,
-    PostgresReply,
-    is_configuration_error,
-)
-from syncpoint.participants.postgres.sources import ConnectionFactory
+
+from . import barrier_table
+from .barrier_table import TABLE, BarrierStatus, BarrierTable
+from .barrier_transaction import BarrierTransaction, purged_run_error
+from .connection.factory import ConnectionFactory
+from .diagnostics.read_only_session import open_read_only
+from .managed.base import is_transient
+from .twophase.replication import UNCONFIRMED
+from .twophase.responses import DatabaseUnavailable, PostgresReply, is_configuration_error
 
 if TYPE_CHECKING:
-    from syncpoint.participants.postgres.opened import PostgresResourceManager
+    from .resource_manager import PostgresResourceManager
 
 CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""

@@ -12,18 +12,16 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from syncpoint.coordinator.transaction.context import required
-from syncpoint.participants.postgres.fenced import fenced_blocking
-from syncpoint.participants.postgres.guest import (
-    ExternalConnection,
-    enlist_error,
-    unwrap_sync_connection,
-)
+
+from .fencing import fenced_blocking
+from .managed.external import ExternalConnection, enlist_error, unwrap_sync_connection
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from syncpoint.coordinator.locks.lock import LockHandle
-    from syncpoint.participants.postgres.participant import PostgreSQL
+
+    from .participant import PostgreSQL
 
 
 class BlockingPostgreSQL:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Self
 from urllib.parse import quote
 
-from syncpoint.coordinator.embedded.server import (
+from syncpoint.coordinator.embedded.process import (
     LOG_TAIL_BYTES,
     ProcessGroup,
     ServerProcess,
@@ -33,12 +33,8 @@ from syncpoint.coordinator.embedded.server import (
     free_ports,
 )
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.programs import (
-    find_binaries,
-    read_major_version,
-    server_can_access,
-    server_user,
-)
+
+from .binaries import find_binaries, read_major_version, server_can_access, server_user
 
 START_TIMEOUT = 60.0
 STOP_TIMEOUT = 30.0

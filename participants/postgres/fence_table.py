@@ -17,7 +17,8 @@ from collections.abc import Sequence
 import msgspec
 
 from syncpoint.coordinator.model import HeldLock
-from syncpoint.participants.postgres.barrier_table import text_literal
+
+from .barrier_table import text_literal
 
 TABLE = "syncpoint_fence"
 

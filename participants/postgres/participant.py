@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.opening import check_name
+from syncpoint.coordinator.engine.participants import check_name
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import (
@@ -41,27 +41,23 @@ from syncpoint.coordinator.participant import (
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.participants.postgres.barriers import PostgreSQLBarriers
-from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
-from syncpoint.participants.postgres.checks import connect_checked
-from syncpoint.participants.postgres.connection import Configure
-from syncpoint.participants.postgres.copies import are_different_servers
-from syncpoint.participants.postgres.enlisting import EnlistmentHandle
-from syncpoint.participants.postgres.fenced import fenced
-from syncpoint.participants.postgres.fences import PostgresFences
-from syncpoint.participants.postgres.guest import (
-    ExternalConnection,
-    enlist_error,
-    unwrap_connection,
-)
-from syncpoint.participants.postgres.inspection import check_database, role_sql
-from syncpoint.participants.postgres.neighbours import ColocatedDatabases
-from syncpoint.participants.postgres.opened import PostgresResourceManager
-from syncpoint.participants.postgres.pool import DEFAULT_IDLE_TIMEOUT
-from syncpoint.participants.postgres.replies import DatabaseUnavailable
-from syncpoint.participants.postgres.sources import create_factory
-from syncpoint.participants.postgres.statements import BeginOptions, PostgresBranchToken
-from syncpoint.participants.postgres.waiting import find_blocked_sessions
+
+from .barriers import PostgreSQLBarriers
+from .blocking import BlockingPostgreSQL
+from .connection.capacity import ColocatedDatabases
+from .connection.factory import create_factory
+from .connection.pool import DEFAULT_IDLE_TIMEOUT
+from .connection.server_connection import Configure
+from .diagnostics.check import check_database, role_sql
+from .diagnostics.lock_waits import find_blocked_sessions
+from .fencing import PostgresFences, fenced
+from .managed.external import ExternalConnection, enlist_error, unwrap_connection
+from .managed.handle import EnlistmentHandle
+from .preflight import connect_checked
+from .resource_manager import PostgresResourceManager
+from .twophase.clones import are_different_servers
+from .twophase.responses import DatabaseUnavailable
+from .twophase.statements import BeginOptions, PostgresBranchToken
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

@@ -12,7 +12,7 @@ import tests.conformance.journal_suite_commits
 import tests.conformance.log_suite_housekeeping
 import tests.conformance.log_suite_keys  # noqa: F401  each adds its checks
 from syncpoint.coordinator.log.paxos import PaxosLog
-from syncpoint.coordinator.paxos.place import PaxosURL
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.ballots.rules import RULES
 from tests.ballots.world import breaks, search
 from tests.conformance.journal_suite import JOURNAL_CHECKS

@@ -7,8 +7,7 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import retained_slot
-from syncpoint.coordinator.paxos.requests import (
+from syncpoint.coordinator.stores.paxos.messages import (
     Accept,
     AcceptorRequest,
     AcceptorState,
@@ -27,7 +26,8 @@ from syncpoint.coordinator.paxos.requests import (
     StartBallot,
     Verify,
 )
-from syncpoint.coordinator.paxos.staleness import position
+from syncpoint.coordinator.stores.paxos.proposer import retained_slot
+from syncpoint.coordinator.stores.paxos.staleness import position
 from tests.ballots.rules import Everybody
 
 NOBODY: frozenset[str] = frozenset()

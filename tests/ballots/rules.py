@@ -7,8 +7,13 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import BallotView, Broadcast, Plan, Proposer
-from syncpoint.coordinator.paxos.requests import AcceptorState, LogPosition, PrimaryRead, ReadResult
+from syncpoint.coordinator.stores.paxos.messages import (
+    AcceptorState,
+    LogPosition,
+    PrimaryRead,
+    ReadResult,
+)
+from syncpoint.coordinator.stores.paxos.proposer import BallotView, Broadcast, Plan, Proposer
 
 
 class AnyMinority(Proposer):

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint.coordinator.paxos.proposer import Backoff, Broadcast, Plan, Proposer
-from syncpoint.coordinator.paxos.requests import AcceptorRequest, LogPosition, StartBallot
+from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, LogPosition, StartBallot
+from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
 from tests.ballots.acceptor import Broken, Copied, Write
 from tests.ballots.rules import RULES
 from tests.ballots.world import Call, World, breaks

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.paxos.proposer import Backoff, Broadcast, Plan, Proposer
-from syncpoint.coordinator.paxos.requests import AcceptorRequest, JoinBallot, LogPosition
+from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, JoinBallot, LogPosition
+from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
 from tests.ballots.acceptor import Acceptor, Broken, Copied, History, Tables, Write
 from tests.ballots.rules import RULES
 

@@ -23,7 +23,7 @@ from syncpoint.coordinator.log.base import (
     Word,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import HeldClaim, LogState
+from syncpoint.coordinator.log.state import HeldClaim, LogState
 from syncpoint.coordinator.model import Claim, TransactionId, id_floor
 
 

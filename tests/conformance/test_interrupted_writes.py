@@ -14,11 +14,11 @@ from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.journal import step_claim
+from syncpoint.coordinator.log.kv import journals
 from syncpoint.coordinator.log.rows import pack_id
-from syncpoint.coordinator.log.shared import journals
 from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
+from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
 from tests.conformance.journal_suite import opened, start_of, started
 from tests.conformance.journal_suite_commits import keep
 from tests.conformance.log_suite import Place

@@ -8,9 +8,9 @@ import pytest
 
 import tests.conformance.journal_suite_commits  # noqa: F401  adds its checks
 from syncpoint.coordinator.log.journal import SagaUndecided
+from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
-from syncpoint.coordinator.log.register import LogState
-from syncpoint.coordinator.log.saga_register import JournalState
+from syncpoint.coordinator.log.state import LogState
 from tests.conformance.journal_suite import JOURNAL_CHECKS
 from tests.conformance.log_suite import Place
 from tests.conformance.planted_journal_bugs import LOGS, REGISTERS, SAGA_REGISTERS

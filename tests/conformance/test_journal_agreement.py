@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import SagaUndecided, step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, Verdict, id_time_ms
 from tests.conformance.journal_suite import WholeLog, opened, start_of
 from tests.conformance.journal_suite_commits import keep

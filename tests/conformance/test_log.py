@@ -10,20 +10,20 @@ import pytest
 import tests.conformance.log_suite_housekeeping
 import tests.conformance.log_suite_keys
 import tests.conformance.log_suite_locks  # noqa: F401
-from syncpoint.coordinator.consul.place import ConsulURL
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.consul import ConsulLog
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.log.sqlite import SQLiteLog
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
-from syncpoint.coordinator.paxos.place import PaxosURL
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
+from syncpoint.coordinator.stores.consul.url import ConsulURL
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
+from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import CHECKS, Place
 from tests.conformance.planted_log_bugs import LOGS, REGISTERS

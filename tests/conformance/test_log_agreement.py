@@ -12,7 +12,7 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Log, Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, Verdict, id_time_ms
 from tests.conformance.log_suite import MEMBER, Place
 from tests.conformance.test_log import IMPLEMENTATIONS

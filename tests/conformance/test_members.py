@@ -22,7 +22,7 @@ from syncpoint.coordinator.members.base import (
     Membership,
 )
 from syncpoint.coordinator.members.files import FileMembership
-from syncpoint.coordinator.members.local import MemoryMembership
+from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
 from tests.support.clusters import STORES, shared_log
 

@@ -14,16 +14,16 @@ import pytest
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
 from syncpoint.coordinator.log.rows import encode_proposal, pack_id
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.log.sqlite.batched_writes import (
+from syncpoint.coordinator.log.sqlite.bulk import (
     STATEMENTS,
     BulkPlan,
     BulkWriter,
     RecordAnswerOperation,
     plan_bulk_write,
 )
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, SagaStart, TransactionId, Verdict
 from tests.conformance.journal_suite import WholeLog, opened, start_of
 from tests.conformance.log_suite import Place

@@ -18,13 +18,13 @@ import psycopg
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import writer
-from syncpoint.coordinator.log.sqlite.batched_writes import BulkPlan, BulkWriter
+from syncpoint.coordinator.log.sqlite.bulk import BulkPlan, BulkWriter
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import Branch, BranchOutcome, TransactionId
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.participants.kafka import private
-from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.replies import PostgresReply
+from syncpoint.participants.kafka.client import aiokafka_compat
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
+from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 
 ON_THE_WIRE = {
@@ -103,12 +103,12 @@ def install(fate: Fate, urls: dict[str, str], log: Log) -> None:
 
 def go_by_proxy(port: int) -> None:
     """Every connection to a broker goes to that port: brokers tell clients their own ones."""
-    connect = private.connect
+    connect = aiokafka_compat.connect
 
     async def by_proxy(host: str, _: int, security: Any) -> Any:
         return await connect(host, port, security)
 
-    vars(private)["connect"] = by_proxy
+    vars(aiokafka_compat)["connect"] = by_proxy
 
 
 def roll_back_by_hand_then(fate: Fate, url: str) -> None:

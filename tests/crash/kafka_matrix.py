@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from syncpoint.participants.kafka.location import KafkaMode
+from syncpoint.participants.kafka.config import KafkaMode
 from tests.crash.matrix import ABORTED, COMMITTED, PARTICIPANTS, UNKNOWN, Case, Fault, Way
 
 EVENTS = "events"

@@ -17,9 +17,9 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.model import Branch, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
+from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.ids import IdAssignment
-from syncpoint.participants.kafka.location import KafkaMode
+from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment
 from tests.crash.accounting import Books
 from tests.crash.kafka_matrix import EVENTS
 from tests.crash.place import POLL_SECONDS, WAIT_SECONDS_MAX, Place

@@ -12,10 +12,11 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import finishing, messages
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
-from syncpoint.participants.kafka.location import KafkaMode
-from syncpoint.participants.kafka.replies import EndTxnResult, classify_end_txn
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.config import KafkaMode
+from syncpoint.participants.kafka.twophase import completion
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.twophase.responses import EndTxnResult, classify_end_txn
 from tests.crash.kafka_matrix import SENT, KafkaCase
 from tests.crash.matrix import Fault, Way
 from tests.crash.planted import Bug
@@ -42,7 +43,7 @@ def _begin_a_producer_to_commit() -> None:
     commit = KafkaBranchCompleter.commit
 
     async def begun(self: KafkaBranchCompleter, branch: Branch, *, recent: bool) -> BranchOutcome:
-        name = finishing.get_transactional_id(branch, KafkaBranchToken.decode(branch.token))
+        name = completion.get_transactional_id(branch, KafkaBranchToken.decode(branch.token))
         await self._cluster.init_producer_id(name, 60_000)
         return await commit(self, branch, recent=recent)
 
@@ -56,7 +57,7 @@ def _begin_a_producer_and_take_47_for_success() -> None:
     def hopeful(code: int) -> EndTxnResult:
         return EndTxnResult.DONE if code in (47, 90) else classify_end_txn(code)
 
-    vars(finishing)["read_end"] = hopeful
+    vars(completion)["read_end"] = hopeful
 
 
 def _leave_what_is_open() -> None:
@@ -84,7 +85,7 @@ def _answer_unasked() -> None:
 def _list_every_log() -> None:
     async def greedy(self: KafkaBranchCompleter, log: object) -> list[Branch]:
         answers = await self._cluster.request_all_brokers(
-            lambda: messages.list_transactions([finishing.OPEN_STATE])
+            lambda: requests.list_transactions([completion.OPEN_STATE])
         )
         names = [name for answer in answers for name, *_ in answer.transaction_states]
         xids = [Xid.parse(name) for name in names]

@@ -192,8 +192,8 @@ def _warm_up() -> None:
     missing, and by a connection to etcd.
     """
     cli.main(["recover", "--config", str(ROOT / "missing.toml")])
-    import_module("syncpoint.coordinator.members.shared")
-    import_module("syncpoint.coordinator.etcd.connection")
+    import_module("syncpoint.coordinator.members.kv")
+    import_module("syncpoint.coordinator.stores.etcd.grpc")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import msgspec
 import psycopg
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.commands.servers import run_servers
+from syncpoint._demo.servers import run_servers
 from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.crash.accounting import OPENING_BALANCE, Books

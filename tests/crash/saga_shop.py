@@ -21,7 +21,7 @@ from syncpoint import Coordinator, Sagas, Settings, Unknown
 from syncpoint.coordinator.errors import SagaCompensated
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core.model import SagaState
 
 if TYPE_CHECKING:
     from tests.crash.fates import Wire

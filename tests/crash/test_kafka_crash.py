@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.model import Status
-from syncpoint.participants.kafka.location import KafkaMode
+from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.testing import POINTS
 from tests.crash.accounting import DELEGATED, Facts, violations
 from tests.crash.kafka_batch import KafkaBatch

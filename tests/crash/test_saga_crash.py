@@ -13,8 +13,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from syncpoint.saga.model import SagaState
-from syncpoint.saga.working import StepContext
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.worker.step_context import StepContext
 from tests.crash.matrix import Way
 from tests.crash.nursery import Process
 from tests.crash.place import Place

@@ -19,7 +19,7 @@ from syncpoint import Coordinator, Sagas, TransactionAborted
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
 from syncpoint.coordinator.log.base import LogIdentity, Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file
-from syncpoint.coordinator.log.sqlite.lock import FileLock
+from syncpoint.coordinator.log.sqlite.file_lock import FileLock
 from syncpoint.coordinator.model import ABORT
 from syncpoint.participants.memory import Memory
 from syncpoint.testing import QUICK
@@ -188,7 +188,7 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         event.set()
         sleep(seconds)
 
-    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.lock.time.sleep", told)
+    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.file_lock.time.sleep", told)
     return event
 
 

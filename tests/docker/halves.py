@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psycopg
 
-from syncpoint.coordinator.commands.demo.crash import kill_at
-from syncpoint.coordinator.commands.demo.transfer import BETWEEN_COMMITS
+from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
+from syncpoint._demo.kill import kill_at
 from tests.support.postgres import gids, query
 
 TABLE = """
@@ -36,7 +36,7 @@ def create_accounts(urls: Mapping[str, str]) -> None:
 def leave_half(config: Path, amount: int) -> None:
     """Kill a service when the first database has committed, and the second has not been told."""
     kill_at(
-        "syncpoint.coordinator.commands.demo.transfer",
+        "syncpoint._demo.apps.transfer",
         str(config),
         BETWEEN_COMMITS,
         "1",

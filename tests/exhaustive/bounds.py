@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.sweep import horizon_candidate, low_watermark
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.engine.recovery_rules import horizon_candidate, low_watermark
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import Branch, BranchId, Claim, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.protocol import TransactionStateMachine
 

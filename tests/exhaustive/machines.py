@@ -16,7 +16,7 @@ from msgspec import structs
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import Action, Decide, Event
 from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import LogId, TransactionId, Verdict
 from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.simulation.checkers import Violation

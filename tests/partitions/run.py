@@ -12,7 +12,7 @@ from typing import get_args
 import msgspec
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.participants.postgres.programs import find_binaries
+from syncpoint.participants.postgres.binaries import find_binaries
 from tests.partitions.network import Host, Link, Network
 from tests.partitions.servers import Cluster
 from tests.support.postgres import gids, query

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator import participant
-from syncpoint.saga.function import SagaFunction
+from syncpoint.saga.definition.saga import SagaFunction
+from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.handles import Handle
-from syncpoint.saga.step import StepFunction
 
 INTRODUCTION = """\
 # Reference of the public names

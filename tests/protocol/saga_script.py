@@ -32,7 +32,7 @@ import re
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
-from syncpoint.saga.dialogue import (
+from syncpoint.saga.core.commands import (
     AbandonCommand,
     EventCommand,
     FunctionOutcome,
@@ -42,7 +42,7 @@ from syncpoint.saga.dialogue import (
     StepCommand,
     TimerCommand,
 )
-from syncpoint.saga.events import (
+from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
     CallCompleted,
@@ -55,7 +55,7 @@ from syncpoint.saga.events import (
     StepFenced,
     TimerDue,
 )
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     CancelRequested,
     ChildEnded,
     ChildLinked,
@@ -77,7 +77,7 @@ from syncpoint.saga.model import (
     StepResult,
     WriterToken,
 )
-from syncpoint.saga.protocol import SagaStateMachine
+from syncpoint.saga.core.protocol import SagaStateMachine
 from tests.support.saga_telling import tell
 
 _COMMAND = re.compile(r"(?P<who>[a-z]*)> (?P<words>\S.*)")

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.saga.events import (
+from syncpoint.saga.core.events import (
     ActivationCompleted,
     ActivationFailed,
     CallCompleted,
@@ -24,7 +24,7 @@ from syncpoint.saga.events import (
     StepFenced,
     TimerDue,
 )
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     ChildEnded,
     JournalEntry,
     OperationKind,
@@ -32,7 +32,7 @@ from syncpoint.saga.model import (
     StepId,
     WriterToken,
 )
-from syncpoint.saga.protocol import RULES, SagaPhase, SagaStateMachine
+from syncpoint.saga.core.protocol import RULES, SagaPhase, SagaStateMachine
 from tests.protocol.saga_script import SagaScript
 
 STEP = StepId("nobody")

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from syncpoint.saga import protocol
-from syncpoint.saga.course import SagaJournalState
-from syncpoint.saga.protocol import SagaStateMachine
+from syncpoint.saga.core import protocol
+from syncpoint.saga.core.protocol import SagaStateMachine
+from syncpoint.saga.core.state import SagaJournalState
 from tests.protocol.saga_script import SagaScript
 from tests.saga_simulation.planting import Bug, planted
 

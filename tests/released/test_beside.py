@@ -10,7 +10,7 @@ from syncpoint import Coordinator, NoSuchSaga, Sagas
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Branch, Decision, Verdict
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.testing import QUICK
 from tests.conformance.log_suite import Place
 from tests.released.versions import SECONDS_MAX, command, environment, run

@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import pytest
 
+from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog
-from syncpoint.coordinator.server.principal import Principal, Role
 from tests.released.versions import FIRST, command, environment, leave, run, unpack_data
 from tests.support.etcd import new_prefix
 

@@ -10,13 +10,12 @@ import itertools
 from typing import Any
 
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
-from syncpoint.coordinator.log.saga_register import JournalState
+from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.model import ABORT
-from syncpoint.saga import intervening, next_move, protocol
-from syncpoint.saga.course import SagaJournalState, StepOperation
-from syncpoint.saga.events import ReportOutcome
-from syncpoint.saga.intervening import InterventionResult
-from syncpoint.saga.model import (
+from syncpoint.saga.core import interventions, next_action, protocol
+from syncpoint.saga.core.events import ReportOutcome
+from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.model import (
     CancelRequested,
     EventSent,
     OperationKind,
@@ -27,18 +26,19 @@ from syncpoint.saga.model import (
     StepEnded,
     WriterToken,
 )
-from syncpoint.saga.next_move import NextAction
-from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
+from syncpoint.saga.core.next_action import NextAction
+from syncpoint.saga.core.protocol import SagaPhase, SagaStateMachine
+from syncpoint.saga.core.state import SagaJournalState, StepOperation
 from tests.saga_simulation.planting import Bug, Change
 from tests.saga_simulation.services import Database
 from tests.saga_simulation.worker import Session
 
 _next_move, _attempt, _ending = (
-    next_move.next_action,
-    next_move._next_attempt_action,
-    next_move._outcome_unless_applied,
+    next_action.next_action,
+    next_action._next_attempt_action,
+    next_action._outcome_unless_applied,
 )
-_may_have_happened = next_move._may_have_happened
+_may_have_happened = next_action._may_have_happened
 
 
 def _moves(instead: Any) -> tuple[Change, ...]:
@@ -189,7 +189,7 @@ def _refuses_only(part: str) -> Any:
     return instead
 
 
-_refusal = next_move.explain_step_rejection
+_refusal = next_action.explain_step_rejection
 
 
 def _pivot_is_exhausted(course: Any, step: Any) -> bool:
@@ -272,7 +272,7 @@ def _sends_always(course: Any, sent: Any) -> InterventionResult:
     return InterventionResult(judged.message, sent) if is_known else judged
 
 
-_send = intervening.send
+_send = interventions.send
 
 
 def _newest_first(self: Any) -> Any:
@@ -330,7 +330,7 @@ BUGS = (
     Bug(
         "retry-at-once",
         "the next attempt begins after the former's recorded abort",
-        ((next_move, "_attempt", _retry_at_once),),
+        ((next_action, "_attempt", _retry_at_once),),
     ),
     Bug(
         "refused-is-aborted",
@@ -345,7 +345,7 @@ BUGS = (
     Bug(
         "declared-is-definite",
         "a declared error after a call of unknown outcome is compensated",
-        ((next_move, "_may_have_happened", _declared_is_definite),),
+        ((next_action, "_may_have_happened", _declared_is_definite),),
     ),
     Bug(
         "declared-closes-nothing",
@@ -416,7 +416,7 @@ BUGS = (
     Bug(
         "pivot-exhausted",
         "a pivot of unknown outcome is repeated",
-        ((next_move, "_is_exhausted", _pivot_is_exhausted),),
+        ((next_action, "_is_exhausted", _pivot_is_exhausted),),
     ),
     Bug(
         "cancels-always",
@@ -453,7 +453,7 @@ BUGS = (
     Bug(
         "events-without-keys",
         "of all events with one key one comes",
-        ((intervening, "send", _sends_always),),
+        ((interventions, "send", _sends_always),),
     ),
     Bug(
         "newest-event-first",

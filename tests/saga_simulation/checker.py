@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     CancelRequested,
     CompensationSkipped,
     EventReceived,

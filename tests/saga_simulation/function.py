@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Coroutine, Generator
 from typing import Any
 
-from syncpoint.saga.dialogue import (
+from syncpoint.saga.core.commands import (
     AbandonCommand,
     CommandResponse,
     EventCommand,
@@ -25,8 +25,8 @@ from syncpoint.saga.dialogue import (
     VersionCommand,
     VersionResponse,
 )
-from syncpoint.saga.events import ActivationCompleted
-from syncpoint.saga.model import (
+from syncpoint.saga.core.events import ActivationCompleted
+from syncpoint.saga.core.model import (
     CompensationCause,
     DeclaredError,
     StepAbandoned,

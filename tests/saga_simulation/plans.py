@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.saga.model import StepId, StepMode, StepPolicy
+from syncpoint.saga.core.model import StepId, StepMode, StepPolicy
 from tests.saga_simulation.function import Failure, Function
 
 WELL, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from syncpoint.saga.protocol import RULES
+from syncpoint.saga.core.protocol import RULES
 
 Change = tuple[Any, str, Any]
 """A class or a module, the name of a function there, and what stands there instead."""

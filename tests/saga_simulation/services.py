@@ -11,8 +11,8 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import BelowHorizon, ClaimHeld, Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import ABORT, Decision, MemberId, RunId, TransactionId, Verdict
-from syncpoint.saga.events import CallStep
-from syncpoint.saga.model import (
+from syncpoint.saga.core.events import CallStep
+from syncpoint.saga.core.model import (
     DeclaredError,
     OperationKind,
     StepFailure,

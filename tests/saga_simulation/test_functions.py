@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.saga.dialogue import FunctionOutcome, FunctionReturned, SagaCommand
-from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.core.commands import FunctionOutcome, FunctionReturned, SagaCommand
+from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga_history import BEGAN_MS, Changed, History, Turn
 from tests.support.saga_programs import Call, Gather, Program, Sequence, perform, programs, sagas
 

@@ -8,8 +8,8 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from syncpoint.saga.course import SagaJournalState
-from syncpoint.saga.model import SagaState, StepEnded, StepResult
+from syncpoint.saga.core.model import SagaState, StepEnded, StepResult
+from syncpoint.saga.core.state import SagaJournalState
 from tests.support.saga_programs import Program, perform, programs, sagas
 from tests.support.saga_worker import Worker
 

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId, id_time_ms
-from syncpoint.saga import codec
-from syncpoint.saga.dialogue import FunctionRaised, StepCommand
-from syncpoint.saga.events import (
+from syncpoint.saga.core.commands import FunctionRaised, StepCommand
+from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
     CallCompleted,
@@ -29,7 +28,7 @@ from syncpoint.saga.events import (
     StepFenced,
     TimerDue,
 )
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     JournalEntry,
     OperationKind,
     StepAbandoned,
@@ -38,7 +37,8 @@ from syncpoint.saga.model import (
     StepMode,
     StepOutcome,
 )
-from syncpoint.saga.protocol import SagaPhase, SagaStateMachine
+from syncpoint.saga.core.protocol import SagaPhase, SagaStateMachine
+from syncpoint.saga.journal import codec
 from tests.saga_simulation.function import Function
 from tests.saga_simulation.services import Unavailable
 

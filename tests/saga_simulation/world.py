@@ -13,13 +13,12 @@ from random import Random
 from typing import Any
 
 from syncpoint.coordinator.log.base import LogIdentity
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import LogId, MemberId, RunId, SagaStart, TransactionId, id_floor
-from syncpoint.saga import codec, intervening
-from syncpoint.saga.course import SagaJournalState
-from syncpoint.saga.events import AppendEntry
-from syncpoint.saga.intervening import InterventionResult
-from syncpoint.saga.model import (
+from syncpoint.saga.core import interventions
+from syncpoint.saga.core.events import AppendEntry
+from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.model import (
     AttemptRetried,
     CancelRequested,
     EventSent,
@@ -30,7 +29,9 @@ from syncpoint.saga.model import (
     StepId,
     WriterToken,
 )
-from syncpoint.saga.protocol import DEADLINE
+from syncpoint.saga.core.protocol import DEADLINE
+from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.journal import codec
 from tests.saga_simulation.checker import Checker
 from tests.saga_simulation.faults import Options
 from tests.saga_simulation.function import Function
@@ -204,7 +205,9 @@ class World:
             if self.random() < 0.5:
                 self.person_asks(run, lambda _: InterventionResult("too late, perhaps", event))
             else:
-                self.person_asks(run, lambda each: intervening.cancel(each, event.by, event.reason))
+                self.person_asks(
+                    run, lambda each: interventions.cancel(each, event.by, event.reason)
+                )
 
     def send(self, number: int = 0) -> None:
         """Somebody sends an event; mostly a new one, and at times one that was sent before."""
@@ -212,7 +215,7 @@ class World:
         key = number if draw.random() < 0.7 else int(number * draw.random())
         event = EventSent("ab"[key % 2], f"{key}", b"true", "eve")
         for run in list(self.checkers):
-            self.person_asks(run, lambda course: intervening.send(course, event))
+            self.person_asks(run, lambda course: interventions.send(course, event))
         self.at(0.2 + draw.random(), self.send, number + 1)
 
     def look_after_the_parked(self) -> None:
@@ -225,11 +228,11 @@ class World:
         parked = [step.id for step in course.steps_to_undo() if step.is_parked]
         way = self.random()
         if parked and way < 0.5:
-            return intervening.skip(course, parked[0], "ada", "refunded by hand")
+            return interventions.skip(course, parked[0], "ada", "refunded by hand")
         if course.parked and way < 0.5:
-            return intervening.compensate(course, "ada", "nobody will mend it")
+            return interventions.compensate(course, "ada", "nobody will mend it")
         if parked:
-            return intervening.resume(course, "ada", "mended")
+            return interventions.resume(course, "ada", "mended")
         return InterventionResult("nothing to do")
 
     def keep_house(self) -> None:

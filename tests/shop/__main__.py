@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from syncpoint.coordinator.commands.demo.narrator import DemoReporter, build_comparison_table
-from syncpoint.coordinator.commands.output import stdout_console
-from syncpoint.coordinator.commands.servers import run_two_servers
+from syncpoint._demo.output import DemoReporter, build_comparison_table
+from syncpoint._demo.servers import run_two_servers
+from syncpoint.coordinator.cli.output import stdout_console
 from tests.shop.town import open_town
 from tests.shop.trial import Result, Trial
 

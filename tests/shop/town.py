@@ -16,7 +16,7 @@ from pathlib import Path
 import psycopg
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer

@@ -19,7 +19,7 @@ from syncpoint.coordinator.events import (
     Voted,
 )
 from syncpoint.coordinator.log.base import BelowHorizon, DecisionRecord, Proposal, Recorded
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,

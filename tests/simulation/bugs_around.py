@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.coordinator.engine.sweep import InDoubtTracker, RecoveryCase
+from syncpoint.coordinator.engine.recovery_rules import InDoubtTracker, RecoveryCase
 from syncpoint.coordinator.events import (
     Commit,
     Decide,
@@ -14,7 +14,7 @@ from syncpoint.coordinator.events import (
     ResourceDecided,
 )
 from syncpoint.coordinator.log.base import KeyAttempt, KeyState, ProposalResult
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import (
     ABORT,
     FINISHED,

@@ -17,9 +17,9 @@ from syncpoint.coordinator.model import (
     Verdict,
     Vote,
 )
-from syncpoint.coordinator.postgresql.continuity import ContinuityChecker
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
-from syncpoint.participants.postgres.statements import PostgresServerInfo, VolatileXid
+from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
+from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo, VolatileXid
 from tests.simulation.bugs_around import EverythingIsDue
 from tests.simulation.drivers import Driver
 from tests.simulation.keys import Caller

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.log.base import DecisionRecord, Proposal, ProposalResult, Recorded
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import Decision, Outcome, SagaStart, Status, TransactionId, Verdict
 from tests.simulation.invariants import Violation
 

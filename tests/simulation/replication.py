@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.log.base import Recorded
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import LogLocation
-from syncpoint.coordinator.postgresql.continuity import ServerState
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.postgresql.statements import EMIT_MESSAGE
+from syncpoint.coordinator.stores.postgresql.continuity import ServerState
+from syncpoint.coordinator.stores.postgresql.sql import EMIT_MESSAGE
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from tests.simulation.network import WRITES
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.engine.sweep import RecoveryCase, smallest_clock_ms
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase, smallest_clock_ms
 from syncpoint.coordinator.events import AbortRequested
 from syncpoint.coordinator.log.base import (
     DecisionRecord,

@@ -9,13 +9,16 @@ from typing import Any
 import pytest
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.engine.metadata import LogBackedMetadata
 from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Verdict, Xid
-from syncpoint.participants.kafka import ids
-from syncpoint.participants.kafka.cluster import ProducerIdAndEpoch
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
-from syncpoint.participants.kafka.ids import PooledTransactionalId, TransactionalIdPool
+from syncpoint.participants.kafka.client.cluster import ProducerIdAndEpoch
+from syncpoint.participants.kafka.twophase import transactional_ids
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
+from syncpoint.participants.kafka.twophase.transactional_ids import (
+    PooledTransactionalId,
+    TransactionalIdPool,
+)
 from tests.support.kafka_ids import FOR_EVER_MS, Process, Village
 from tests.support.virtual import VirtualLoop, virtual
 
@@ -71,11 +74,13 @@ async def check(village: Village) -> None:
 
 
 def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ids, "MAX_EPOCH", EPOCH_MOST)
+    monkeypatch.setattr(transactional_ids, "MAX_EPOCH", EPOCH_MOST)
     village = Village(seed, EPOCH_MOST)
-    monkeypatch.setattr(ids.random, "shuffle", village.random.shuffle)
+    monkeypatch.setattr(transactional_ids.random, "shuffle", village.random.shuffle)
     numbers = iter(range(10**6))
-    monkeypatch.setattr(ids.secrets, "token_hex", lambda size: f"{next(numbers):016x}")
+    monkeypatch.setattr(
+        transactional_ids.secrets, "token_hex", lambda size: f"{next(numbers):016x}"
+    )
 
     async def main() -> None:
         await live(village)

@@ -14,11 +14,11 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import LockLost, LogUnavailable
-from syncpoint.coordinator.locks import rules, taking
+from syncpoint.coordinator.locks import acquire, rules
 from syncpoint.coordinator.locks.lock import AsyncLock, LockCoordinator
 from syncpoint.coordinator.log.base import KeyAttempt, KeyState, Proposal, ReadResult, Recorded
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     Claim,
@@ -130,7 +130,7 @@ class Process:
         return TransactionId(id_floor(self.clock_ms)[:-12] + digits)
 
     def run_until_closed(self, work: Coroutine[Any, Any, None]) -> None:
-        taking.run_in_background(work)
+        acquire.run_in_background(work)
 
     async def register_holder(self, seconds: float) -> None:
         """Every process is registered."""

@@ -12,14 +12,14 @@ from heapq import heappop, heappush
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.sweep import (
+from syncpoint.coordinator.engine.recovery_rules import (
     InDoubtTracker,
     RecoveryCase,
     horizon_candidate,
     low_watermark,
 )
 from syncpoint.coordinator.log.base import Incident, ReadResult
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     BranchId,
@@ -31,9 +31,9 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
-from syncpoint.coordinator.postgresql.continuity import ContinuityChecker
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
-from syncpoint.participants.postgres.statements import VolatileXid
+from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
+from syncpoint.participants.postgres.twophase.statements import VolatileXid
 from tests.simulation import clients, crossed, keys, services
 from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Checker, Truth, Violation
 from tests.simulation.disasters import DISASTERS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from syncpoint.participants.postgres.statements import PostgresServerInfo
+from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
 
 if TYPE_CHECKING:
     from tests.simulation.resources import Slot

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.runtime.files import cache_directory
 from tests.support.leading import wait_for_leader
 

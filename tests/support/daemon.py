@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 
-from syncpoint.coordinator.server.access.folder import StateDirectory
-from syncpoint.coordinator.server.principal import Principal, Role
+from syncpoint.coordinator.server.access.principal import Principal, Role
+from syncpoint.coordinator.server.access.state_dir import StateDirectory
 
 SECONDS_MAX = 100.0
 

@@ -18,7 +18,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionError
-from syncpoint.coordinator.runtime.threads import LoopThread
+from syncpoint.coordinator.runtime.loop_thread import LoopThread
 from syncpoint.postgres import PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank, wait_until
 from tests.support.proxy import Fault, Proxy

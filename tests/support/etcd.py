@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
-from syncpoint.coordinator.embedded.etcd_program import OLD
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.embedded.etcd_binary import OLD
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 
 
 @pytest.fixture(scope="session")

@@ -14,12 +14,12 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.log.shared import claims, journals, saga_ids
-from syncpoint.coordinator.log.shared.layout import Keyspace, claim_name, record_value
+from syncpoint.coordinator.log.kv import claims, journals, tombstones
+from syncpoint.coordinator.log.kv.keyspace import Keyspace, claim_name, record_value
 from syncpoint.coordinator.model import LOCKS, Claim, id_floor
 from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, Put
 from syncpoint.coordinator.stores.optimistic import OptimisticStore
-from syncpoint.saga.forgetting import PURGE_BATCH_SIZE
+from syncpoint.saga.journal.retention import PURGE_BATCH_SIZE
 
 DAY_MS = 86_400_000
 LOCK_SEARCH = "search locks"
@@ -59,7 +59,7 @@ class History:
             yield Put(layout.claims_by_age.key(id + key), b"")
             yield Put(layout.attempts.key(key), claims.encode_attempt(id, 1000, "0" * 16))
             ended, ending = journals.build_end_puts(id, at, layout)
-            kept, gone = saga_ids.build_puts(
+            kept, gone = tombstones.build_puts(
                 f"old-{item}", id, "place", b"", at - 2 * DAY_MS, layout
             )
             yield gone

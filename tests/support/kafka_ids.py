@@ -17,7 +17,7 @@ from typing import Any, cast
 import msgspec
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.engine.metadata import LogBackedMetadata
 from syncpoint.coordinator.log.base import (
     CompletionMark,
     Proposal,
@@ -40,18 +40,18 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import ParticipantBinding
-from syncpoint.participants.kafka.cluster import (
+from syncpoint.participants.kafka.client.cluster import (
     KafkaCluster,
     ProducerIdAndEpoch,
     TransactionDescription,
 )
-from syncpoint.participants.kafka.finishing import (
+from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchCompleter,
     KafkaBranchToken,
     WrittenRange,
 )
-from syncpoint.participants.kafka.ids import TransactionalIdPool
-from syncpoint.participants.kafka.messages import KafkaRequest
+from syncpoint.participants.kafka.twophase.transactional_ids import TransactionalIdPool
 
 FOR_EVER_MS = 2**31 - 1
 _END = struct.Struct(">qh?")

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.server import free_ports
-from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.coordinator.embedded.process import free_ports
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.java import find_java
-from syncpoint.participants.kafka.messages import KafkaRequest
+from syncpoint.participants.kafka.embedded.java import find_java
 from tests.support.kafka_forms import CREATE_ACLS
 
 PASSWORD = "for-tests"

@@ -14,10 +14,10 @@ from syncpoint.coordinator.model import Branch
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import BrokerConnection
-from syncpoint.participants.kafka.cluster import KafkaCluster
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.connection import BrokerConnection
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.kafka import new_topic, read_committed, read_visible
@@ -90,7 +90,7 @@ async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
 async def ids_in(servers: str, *states: str) -> set[str]:
     """The transactional ids in these states, on all brokers."""
     async with cluster_of(servers) as cluster:
-        answers = await cluster.request_all_brokers(lambda: messages.list_transactions(states))
+        answers = await cluster.request_all_brokers(lambda: requests.list_transactions(states))
     return {name for answer in answers for name, *_ in answer.transaction_states}
 
 
@@ -130,7 +130,7 @@ class Requests:
         assert opened is not None
         ask = opened.cluster.request
 
-        async def watched(node: int, request: messages.KafkaRequest, *rest: Any) -> Any:
+        async def watched(node: int, request: requests.KafkaRequest, *rest: Any) -> Any:
             self.names.append(request.name)
             return await ask(node, request, *rest)
 
@@ -151,7 +151,7 @@ class _Watched:
         self._connection = connection
         self._names = names
 
-    def ask(self, request: messages.KafkaRequest, until: float) -> asyncio.Future[Any]:
+    def ask(self, request: requests.KafkaRequest, until: float) -> asyncio.Future[Any]:
         self._names.append(request.name)
         return self._connection.send(request, until)
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from syncpoint.coordinator.embedded.server import MAX_START_SECONDS
+from syncpoint.coordinator.embedded.process import MAX_START_SECONDS
 
 
 def wait_for_leader(servers: Sequence[Any]) -> Any:

@@ -8,8 +8,8 @@ from pathlib import Path
 import psycopg
 from psycopg import sql
 
-from syncpoint.coordinator.commands.demo.stage import DemoDatabase
-from syncpoint.coordinator.commands.demo.transfer import MOVE
+from syncpoint._demo.apps.transfer import MOVE
+from syncpoint._demo.environment import DemoDatabase
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal

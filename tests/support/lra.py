@@ -13,14 +13,14 @@ import httpx
 import msgspec
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.lra.keeper import LRAManager
-from syncpoint.coordinator.server.access.entrance import Authenticator
-from syncpoint.coordinator.server.access.folder import StateDirectory
+from syncpoint.coordinator.lra.manager import LRAManager
+from syncpoint.coordinator.server.access.authenticator import Authenticator
+from syncpoint.coordinator.server.access.principal import Principal, Role
+from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from syncpoint.coordinator.server.api.endpoints import APIContext
+from syncpoint.coordinator.server.api.lra import LRACoordinatorAPI
 from syncpoint.coordinator.server.app import create_app
-from syncpoint.coordinator.server.desk import APIContext
 from syncpoint.coordinator.server.health import HealthMonitor
-from syncpoint.coordinator.server.lra import LRACoordinatorAPI
-from syncpoint.coordinator.server.principal import Principal, Role
 
 SETTINGS = Settings(sweep_interval=0.05, beat_interval=0.05)
 BASE = "http://127.0.0.1:7979/lra-coordinator"

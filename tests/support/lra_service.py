@@ -12,7 +12,7 @@ from flask import Flask
 from werkzeug.serving import make_server
 
 from syncpoint import lra
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.lra import Participants, coordinating
 from tests.support.services import serving
 

@@ -17,15 +17,15 @@ import msgspec
 from uuid_utils import uuid7
 
 from syncpoint import Settings
-from syncpoint.coordinator.engine.measures import CoordinatorStats
+from syncpoint.coordinator.engine.stats import CoordinatorStats
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.answers import ParticipantResponse
-from syncpoint.coordinator.lra.keeper import LRAManager, parse_run_id
+from syncpoint.coordinator.lra.manager import LRAManager, parse_run_id
 from syncpoint.coordinator.lra.model import LongRunningAction, LRAOutcome
+from syncpoint.coordinator.lra.responses import ParticipantResponse
 from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.coordinator.model import MemberId, TransactionId
-from syncpoint.participants.lra.wire import Links
+from syncpoint.participants.lra.protocol import Links
 
 BASE = "http://127.0.0.1/lra-coordinator"
 ACTIONS = 6

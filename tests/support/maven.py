@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from syncpoint.coordinator.commands.bench.narayana import NarayanaBaseline
+from syncpoint._bench.transfers.narayana import NarayanaBaseline
 from syncpoint.coordinator.embedded import conda
 from syncpoint.coordinator.runtime.files import cache_directory
 

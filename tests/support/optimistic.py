@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.log.shared.log import KeyValueLog
+from syncpoint.coordinator.log.kv.log import KeyValueLog
 from syncpoint.coordinator.participant import LogCheck
 from syncpoint.coordinator.stores.base import StoreIdentity, StoreLimits
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import KeyValue
 from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKey
 from syncpoint.coordinator.stores.snapshot import AccessSet

@@ -12,7 +12,7 @@ from typing import Self
 
 import pytest
 
-from syncpoint.coordinator.embedded.server import Startable, free_ports
+from syncpoint.coordinator.embedded.process import Startable, free_ports
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.copies import UNSAFE_BUT_QUICK

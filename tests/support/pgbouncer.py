@@ -17,7 +17,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.server import (
+from syncpoint.coordinator.embedded.process import (
     MAX_START_SECONDS,
     ClusterNode,
     EmbeddedCluster,

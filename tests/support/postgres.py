@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
-from syncpoint.coordinator.commands.servers import run_servers
+from syncpoint._demo.servers import run_servers
 from syncpoint.coordinator.participant import Participant
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer

@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_program import OLD, find_etcdctl
+from syncpoint.coordinator.embedded.etcd_binary import OLD, find_etcdctl
 from syncpoint.coordinator.errors import one_line
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.postgres.programs import find_binaries
+from syncpoint.participants.postgres.binaries import find_binaries
 from tests.released.dependencies import install_dependencies
 from tests.released.versions import COMMITS
 from tests.support import pgbouncer

@@ -10,9 +10,9 @@ import psycopg
 
 from syncpoint.coordinator.model import Branch
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.connection import ServerConnection
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.replies import PostgresReply
+from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.postgres import SCHEMA, gids, new_database, query

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.embedded.server import (
+from syncpoint.coordinator.embedded.process import (
     MAX_START_SECONDS,
     ClusterNode,
     EmbeddedCluster,

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.testing import QUICK
-from syncpoint.saga.course import SagaJournalState
-from syncpoint.saga.journals import read_entries
+from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.journal.store import read_entries
 from syncpoint.testing import saga_clock
 
 DAY = 86400

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.saga.dialogue import (
+from syncpoint.saga.core.commands import (
     AbandonCommand,
     CommandResponse,
     FunctionOutcome,
@@ -20,10 +20,10 @@ from syncpoint.saga.dialogue import (
     TimerCommand,
     TimerElapsed,
 )
-from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
-from syncpoint.saga.replay import FunctionRunner
-from syncpoint.saga.step import StepFunction
+from syncpoint.saga.core.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
+from syncpoint.saga.definition.saga import SagaFunction
+from syncpoint.saga.definition.step import StepFunction
+from syncpoint.saga.replay.runner import FunctionRunner
 
 BEGAN_MS = 1_700_000_000_000
 
@@ -131,6 +131,6 @@ def replay_file(path: str) -> int:
 
 
 if __name__ == "__main__":
-    from tests.support import saga_history  # as whoever wrote the file knows it
+    pass  # as whoever wrote the file knows it
 
-    print(saga_history.replay_file(sys.argv[1]), "replayed")
+    print(replay_file(sys.argv[1]), "replayed")

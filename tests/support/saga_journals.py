@@ -10,8 +10,7 @@ import uuid_utils
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
-from syncpoint.saga import codec
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     JournalEntry,
     JournalEvent,
     OwnerChanged,
@@ -22,6 +21,7 @@ from syncpoint.saga.model import (
     StepStarted,
     WriterToken,
 )
+from syncpoint.saga.journal import codec
 
 OWNER = MemberId("a" * 16)
 

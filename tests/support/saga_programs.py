@@ -11,7 +11,7 @@ import asyncio
 import msgspec
 from hypothesis import strategies as st
 
-from syncpoint.saga.compensation import Unknown
+from syncpoint.saga.definition.compensation import Unknown
 from tests.support.saga_runs import definitions
 
 sagas = definitions()

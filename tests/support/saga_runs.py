@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.saga.definition import SagaRegistry
-from syncpoint.saga.dialogue import (
+from syncpoint.saga.core.commands import (
     AbandonCommand,
     CommandResponse,
     FunctionOutcome,
@@ -16,9 +15,10 @@ from syncpoint.saga.dialogue import (
     VersionCommand,
     VersionResponse,
 )
-from syncpoint.saga.function import SagaFunction
-from syncpoint.saga.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
-from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.core.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
+from syncpoint.saga.definition.registry import SagaRegistry
+from syncpoint.saga.definition.saga import SagaFunction
+from syncpoint.saga.replay.runner import FunctionRunner
 
 BEGAN_MS = 1_700_000_000_000
 

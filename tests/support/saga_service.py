@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from syncpoint import Coordinator, Sagas, Settings, Unknown
-from syncpoint.coordinator.commands.demo.crash import wait_to_be_killed
+from syncpoint._demo.kill import wait_to_be_killed
 
 FOLDER = Path(os.environ.get("SAGA_SERVICE", "."))
 coordinator = Coordinator(
@@ -89,6 +89,6 @@ async def main(order: str, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    from tests.support import saga_service  # as `--app` knows it
+    pass  # as `--app` knows it
 
-    asyncio.run(saga_service.main(sys.argv[1], float(sys.argv[2])))
+    asyncio.run(main(sys.argv[1], float(sys.argv[2])))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.saga.dialogue import (
+from syncpoint.saga.core.commands import (
     EventCommand,
     EventDelivered,
     FunctionRaised,
@@ -14,7 +14,7 @@ from syncpoint.saga.dialogue import (
     TimerElapsed,
     VersionCommand,
 )
-from syncpoint.saga.events import (
+from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
     CallCompleted,
@@ -29,7 +29,7 @@ from syncpoint.saga.events import (
     StepFenced,
     StopChild,
 )
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     AttemptFailed,
     AttemptRetried,
     ChildEnded,

@@ -10,8 +10,7 @@ from random import Random
 from typing import Any
 
 from syncpoint.coordinator.model import MemberId
-from syncpoint.saga.definition import SagaRegistry
-from syncpoint.saga.events import (
+from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
     CallCompleted,
@@ -28,8 +27,7 @@ from syncpoint.saga.events import (
     StartTimer,
     TimerDue,
 )
-from syncpoint.saga.function import SagaFunction as SagaFunction
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     DeclaredError,
     JournalEntry,
     OperationKind,
@@ -41,8 +39,10 @@ from syncpoint.saga.model import (
     StepResult,
     WriterToken,
 )
-from syncpoint.saga.protocol import SagaStateMachine
-from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.core.protocol import SagaStateMachine
+from syncpoint.saga.definition.registry import SagaRegistry
+from syncpoint.saga.definition.saga import SagaFunction as SagaFunction
+from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga_history import BEGAN_MS
 
 

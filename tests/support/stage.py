@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.commands.demo.stage import DemoDatabase, DemoEnvironment
+from syncpoint._demo.environment import DemoDatabase, DemoEnvironment
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -73,7 +73,7 @@ def make_log(config: Path) -> None:
 def service(config: Path, point: str) -> tuple[str, ...]:
     """The module and arguments of a service that stops at a point of its first transfer."""
     return (
-        "syncpoint.coordinator.commands.demo.transfer",
+        "syncpoint._demo.apps.transfer",
         str(config),
         point,
         str(ACCOUNT),

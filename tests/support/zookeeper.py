@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.server import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
-from syncpoint.participants.kafka.java import find_java
+from syncpoint.participants.kafka.embedded.java import find_java
 from tests.support.leading import wait_for_leader
 
 VARIABLE = "SYNCPOINT_ZOOKEEPER_JARS"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import httpx
 
-from syncpoint.coordinator.embedded.server import free_ports
+from syncpoint.coordinator.embedded.process import free_ports
 from tests.support.lra_replicas import CONFIGURATION, Replica
 
 HERE = Path(__file__).parent

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import httpx
 
-from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
-from syncpoint.coordinator.commands.bench.workload import BenchDatabases, measure
-from syncpoint.coordinator.commands.servers import run_two_servers
-from syncpoint.coordinator.server.principal import Role
+from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
+from syncpoint._bench.workload import BenchDatabases, measure
+from syncpoint._demo.servers import run_two_servers
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.daemon import daemon
 
 RATIO_LEAST = 0.9

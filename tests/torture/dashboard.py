@@ -22,9 +22,9 @@ import httpx
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.listening import listen
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.listener import listen
 from tests.support.dashboard_place import API, Place
 
 LOOKS = 40

@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from tests.support.kafka import read_visible, stalled
 from tests.support.kafka_sending import ids_in, settled
 from tests.torture.history import read_folder

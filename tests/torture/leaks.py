@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from syncpoint import Coordinator
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
+from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL

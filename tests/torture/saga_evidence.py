@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from syncpoint.saga.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
+from syncpoint.saga.core.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
 from tests.crash.saga_shop import ONCE, Effects
 
 

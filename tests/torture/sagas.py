@@ -24,10 +24,10 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.commands.saga_journals import open_journals
+from syncpoint.coordinator.cli.commands.saga_journals import open_journals
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core.model import SagaState
 from tests.crash.nursery import Nursery, Process
 from tests.crash.place import Place, two_servers
 from tests.crash.process import Plan

@@ -24,7 +24,7 @@ import psycopg
 from aiokafka.admin import AIOKafkaAdminClient
 
 from syncpoint.coordinator.model import id_floor
-from syncpoint.participants.kafka.cluster import TRANSACTION_STATE
+from syncpoint.participants.kafka.client.cluster import TRANSACTION_STATE
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.torture.network import Network

@@ -26,7 +26,7 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from syncpoint.coordinator.commands.servers import run_two_servers
+from syncpoint._demo.servers import run_two_servers
 from tests.crash.nursery import Nursery
 from tests.crash.place import Place
 from tests.crash.process import AMOUNT, Plan

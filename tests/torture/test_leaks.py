@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.opened import KafkaResourceManager
-from syncpoint.participants.kafka.work import KafkaBranch
+from syncpoint.participants.kafka.resource_manager import KafkaResourceManager
+from syncpoint.participants.kafka.twophase.branch import KafkaBranch
 from tests.torture.leaks import Look, grown, run, table
 
 TRANSACTIONS = 150

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint.coordinator.model import MemberId
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     JournalEntry,
     JournalEvent,
     OwnerChanged,

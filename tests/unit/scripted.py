@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal, ProposalResult
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.local import MemoryMembership
+from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,

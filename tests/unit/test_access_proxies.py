@@ -15,11 +15,11 @@ from starlette.datastructures import Headers
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.server.access.folder import StateDirectory
+from syncpoint.coordinator.server.access.check import check_serve_config
 from syncpoint.coordinator.server.access.hosts import normalize_authority
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.proxies import TrustedProxies
-from syncpoint.coordinator.server.access.surroundings import check_serve_config
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.state_dir import StateDirectory
 from tests.support.visiting import House
 
 PAGE = {"Accept": "text/html"}

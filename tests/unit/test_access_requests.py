@@ -11,11 +11,11 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from syncpoint.coordinator.server.access import entrance, limits
-from syncpoint.coordinator.server.access.forgery import get_csrf_token, read_form
+from syncpoint.coordinator.server.access import authenticator, limits
+from syncpoint.coordinator.server.access.csrf import get_csrf_token, read_form
 from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.routes import require_principal, route
-from syncpoint.coordinator.server.principal import Role
 from tests.support.visiting import TERMINAL, House
 
 PAGE = {"Accept": "text/html"}
@@ -120,7 +120,7 @@ async def test_a_link_lets_in_once_and_not_for_long(
     assert sorted(each.status_code for each in answers) == [200, 401]
     told = [(each.by, each.action) for each in house.folder.audit.read().entries]
     assert told == [("tests", "create token")] * 2, "announced, and done"
-    monkeypatch.setattr(entrance, "LINK_SECONDS", -1.0)
+    monkeypatch.setattr(authenticator, "LINK_SECONDS", -1.0)
     late = house.entrance.create_login_link(TERMINAL)
     assert (await house.visitor().get(late)).status_code == 401
 

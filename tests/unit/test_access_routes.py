@@ -12,8 +12,8 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from syncpoint.coordinator.server.access import limits
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.routes import GuardedMount, GuardedRoute, route
-from syncpoint.coordinator.server.principal import Role
 from tests.support.visiting import House
 
 OPEN = None

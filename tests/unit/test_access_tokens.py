@@ -14,10 +14,10 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.server.access import sessions, tokens
-from syncpoint.coordinator.server.access.folder import KEY_BYTES, StateDirectory
+from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.sessions import SessionManager
-from syncpoint.coordinator.server.principal import Principal, Role
-from syncpoint.coordinator.server.problems import HTTPProblem
+from syncpoint.coordinator.server.access.state_dir import KEY_BYTES, StateDirectory
+from syncpoint.coordinator.server.errors import HTTPProblem
 
 ROOT = Principal("root", Role.ADMIN, "terminal")
 

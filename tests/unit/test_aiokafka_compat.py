@@ -9,12 +9,12 @@ from aiokafka.consumer.group_coordinator import GroupCoordinator
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import private
+from syncpoint.participants.kafka.client import aiokafka_compat
 from tests.support.renaming import rename
 
 
 def test_installed_release_is_accepted():
-    assert private.verify.__wrapped__() is None
+    assert aiokafka_compat.verify.__wrapped__() is None
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_installed_release_is_accepted():
 )
 async def test_missing_name_is_reported_at_open(monkeypatch, unused_tcp_port, cls, name):
     rename(monkeypatch, cls, name)
-    private.verify.cache_clear()
+    aiokafka_compat.verify.cache_clear()
     events = Kafka("events", f"127.0.0.1:{unused_tcp_port}")
     message = rf"aiokafka {aiokafka.__version__} .*\.{name}\. Fix: .*pip install"
     with pytest.raises(ConfigurationError, match=message):

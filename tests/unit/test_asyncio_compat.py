@@ -13,7 +13,7 @@ import uvloop
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.saga.loop import DeterministicLoop, verify_asyncio
+from syncpoint.saga.replay.loop import DeterministicLoop, verify_asyncio
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])

@@ -15,8 +15,8 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
+from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.audit import MAX_TEXT_LENGTH, AuditLog
-from syncpoint.coordinator.server.principal import Principal, Role
 
 ANN = Principal("ann", Role.RESOLVER, "token")
 

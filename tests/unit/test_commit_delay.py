@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from syncpoint.coordinator.log.commit_delay import MAX_ITERATIONS, CommitDelay
+from syncpoint.coordinator.log.group_commit import MAX_ITERATIONS, CommitDelay
 
 
 async def turns_waited(delay: CommitDelay) -> int:

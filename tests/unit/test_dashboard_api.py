@@ -20,8 +20,8 @@ from syncpoint.coordinator.model import (
     Verdict,
     id_floor,
 )
-from syncpoint.coordinator.server.principal import Role
-from syncpoint.coordinator.texts import escape_text
+from syncpoint.coordinator.sanitize import escape_text
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.dashboard_place import DEAD, Place
 from tests.support.visiting import TERMINAL
 

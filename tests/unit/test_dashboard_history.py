@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS, Histogram
+from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.server.charts import WIDTH, build_charts, chart_minutes, format_duration
-from syncpoint.coordinator.server.history import BUCKET_COUNT, BUCKET_MS, TimeSeries, quantile
+from syncpoint.coordinator.server.monitor.timeseries import (
+    BUCKET_COUNT,
+    BUCKET_MS,
+    TimeSeries,
+    quantile,
+)
 
 ONE, TWO = MemberId("1" * 16), MemberId("2" * 16)
 NOON_MS = 1_800_000_000_000 - 1_800_000_000_000 % BUCKET_MS

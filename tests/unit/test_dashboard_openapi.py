@@ -23,8 +23,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.openapi import build_openapi_document
-from syncpoint.coordinator.server.principal import Role
 from tests.support.dashboard_place import API, Place
 
 REFERENCE = re.compile(r'"\$ref":"#/components/schemas/([^"]+)"')

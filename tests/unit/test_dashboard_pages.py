@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from syncpoint.coordinator.server.answers import AttentionItem, AttentionList
-from syncpoint.coordinator.server.redacting import redact
+from syncpoint.coordinator.server.api.redaction import redact
+from syncpoint.coordinator.server.api.schemas import AttentionItem, AttentionList
 from tests.support.dashboard_place import Place
 
 

@@ -13,8 +13,8 @@ from syncpoint.coordinator.engine.engine import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.server import acting_on_members
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.api import members
 from tests.support.dashboard_place import Place
 from tests.unit.ordering import Order, Shop, until
 
@@ -80,7 +80,7 @@ async def place(tmp_path: Path) -> AsyncIterator[Place]:
 async def test_a_member_is_drained_from_its_page_and_taken_back(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acting_on_members, "CONFIRM_TIMEOUT", 100)
+    monkeypatch.setattr(members, "CONFIRM_TIMEOUT", 100)
     await place.look()
     member = place.coordinator.engine().member
     browser = await place.house.browser(Role.OPERATOR)

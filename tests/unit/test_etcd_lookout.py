@@ -7,7 +7,7 @@ import math
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.shared import (
+from syncpoint.coordinator.members.kv import (
     KEEPALIVE_SECONDS,
     MIN_FAILURE_TIMEOUT,
     FailureDetector,

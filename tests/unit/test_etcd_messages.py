@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from syncpoint.coordinator.etcd import answers, requests
-from syncpoint.coordinator.etcd.status import EtcdMemberStatus
+from syncpoint.coordinator.stores.etcd import messages
+from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,
@@ -63,7 +63,7 @@ def test_the_step_of_thousands_is_written_as_any_other(
     is_absent = Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
     puts = Put(key, value), Put(beside, rest)
     step = KVTransaction((is_absent,), puts if rest else puts[:1])
-    assert requests.encode_txn(KVTransaction((), (quick,))) == requests.encode_txn(
+    assert messages.encode_txn(KVTransaction((), (quick,))) == messages.encode_txn(
         KVTransaction((), (step,))
     )
 
@@ -74,19 +74,19 @@ def test_a_step_is_sent_as_it_was_meant(
 ) -> None:
     inner = KVTransaction((compare, compare), (one, other), (third,))
     for step in KVTransaction(), inner, KVTransaction((compare,), (other, inner, inner), (inner,)):
-        assert message("TxnRequest").FromString(requests.encode_txn(step)) == request_of(step)
+        assert message("TxnRequest").FromString(messages.encode_txn(step)) == request_of(step)
 
 
 @given(gets)
 def test_a_get_is_sent_as_it_was_meant(get: Get) -> None:
-    assert message("RangeRequest").FromString(requests.encode_get(get)) == request_of(get)
+    assert message("RangeRequest").FromString(messages.encode_get(get)) == request_of(get)
 
 
 @given(numbers, st.text(max_size=5), st.text(max_size=200))
 def test_other_requests_are_sent_as_they_were_meant(number: int, user: str, password: str) -> None:
-    compaction = message("CompactionRequest").FromString(requests.encode_compaction(number))
+    compaction = message("CompactionRequest").FromString(messages.encode_compaction(number))
     assert compaction.revision == number
-    sent = requests.encode_authentication(user, password)
+    sent = messages.encode_authentication(user, password)
     read = message("AuthenticateRequest").FromString(sent)
     assert (read.name, read.password) == (user, password)
 
@@ -102,13 +102,13 @@ def test_the_answer_to_a_step_is_read_as_it_was_meant(
     most = (1 << 64) - 1
     header = message("ResponseHeader")(cluster_id=most, member_id=3, revision=revision)
     content = answer_of(done, header).SerializeToString()
-    assert answers.decode_txn(content) == done
-    assert answers.decode_header(content) == answers.ResponseHeader(most, 3, revision, 0)
+    assert messages.decode_txn(content) == done
+    assert messages.decode_header(content) == messages.ResponseHeader(most, 3, revision, 0)
 
 
 @given(found)
 def test_the_answer_to_a_get_is_read_as_it_was_meant(reply: GetResult) -> None:
-    assert answers.decode_get(answer_of(reply).SerializeToString()) == reply
+    assert messages.decode_get(answer_of(reply).SerializeToString()) == reply
 
 
 def test_the_status_of_a_member_is_read() -> None:
@@ -120,25 +120,25 @@ def test_the_status_of_a_member_is_read() -> None:
     expected = EtcdMemberStatus(
         "a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), surplus=-10
     )
-    assert answers.decode_status("a:1", full.SerializeToString()) == expected
+    assert messages.decode_status("a:1", full.SerializeToString()) == expected
     older = message("StatusResponse")(**said).SerializeToString()
-    assert answers.decode_status("a:1", older).quota is None
+    assert messages.decode_status("a:1", older).quota is None
 
 
 def test_the_members_that_vote_are_counted() -> None:
     members = [message("Member")(ID=1, name="a"), message("Member")(ID=2, isLearner=True)]
     answer = message("MemberListResponse")(members=members).SerializeToString()
-    assert answers.decode_voter_count(answer) == 1
+    assert messages.decode_voter_count(answer) == 1
 
 
 def test_a_token_is_read() -> None:
     answer = message("AuthenticateResponse")(token="AbC.12").SerializeToString()
-    assert answers.decode_token(answer) == "AbC.12"
+    assert messages.decode_token(answer) == "AbC.12"
 
 
 @given(st.binary(max_size=60))
 def test_what_cannot_be_read_is_a_value_error(content: bytes) -> None:
-    for read in (answers.decode_txn, answers.decode_get):
+    for read in (messages.decode_txn, messages.decode_get):
         try:
             read(content)
         except ValueError:
@@ -153,4 +153,4 @@ def test_half_an_answer_is_no_answer(cut: int) -> None:
     content = whole.SerializeToString()
     if cut < len(content) - 2:
         with pytest.raises(ValueError, match="etcd"):
-            answers.decode_txn(content[:-cut])
+            messages.decode_txn(content[:-cut])

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.stores.place import split_endpoint
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.url import split_endpoint
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=10)
 

@@ -17,8 +17,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.transaction.scope import BlockingTransactionScope, TransactionScope
 from syncpoint.participants.memory import BlockingMemory, Memory
 from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
-from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
-from syncpoint.participants.postgres.lease import ManagedAsyncConnection
+from syncpoint.participants.postgres.managed.async_connection import ManagedAsyncConnection
+from syncpoint.participants.postgres.managed.sync_connection import ManagedSyncConnection
 from syncpoint.participants.postgres.participant import PostgreSQL
 from syncpoint.testing import (
     assert_atomic,

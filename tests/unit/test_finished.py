@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from syncpoint.coordinator.admin import history
+from syncpoint.coordinator.admin.history import iter_finished_records
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
-from syncpoint.coordinator.operating import finished
-from syncpoint.coordinator.operating.finished import iter_finished_records
 
 DAY_MS = 86_400_000
 
@@ -18,7 +18,7 @@ DAY_MS = 86_400_000
 async def test_every_record_comes_once_wherever_they_are_dense(
     page: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finished, "PAGE_SIZE", page)
+    monkeypatch.setattr(history, "PAGE_SIZE", page)
     log = MemoryLog()
     await log.open()
     assert [each async for each in iter_finished_records(log, None)] == []

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from syncpoint.coordinator.engine.gate import (
+from syncpoint.coordinator.engine.limiter import (
     MIN_IDLE_SECONDS,
     ConcurrencyLimiter,
     ConcurrencySlot,

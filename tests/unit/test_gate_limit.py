@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from syncpoint.coordinator.engine.gate import (
+from syncpoint.coordinator.engine.limiter import (
     MAX_IDLE_SECONDS,
     MIN_IDLE_SECONDS,
     WINDOW_STATEMENTS,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.coordinator.engine.opening import check_name
+from syncpoint.coordinator.engine.participants import check_name
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 

@@ -12,16 +12,16 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.location import KafkaMode
-from syncpoint.participants.kafka.operating.cluster_facts import (
+from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
+from syncpoint.participants.kafka.config import KafkaMode
+from syncpoint.participants.kafka.diagnostics.cluster_info import (
     BrokerInfo,
     KafkaClusterInfo,
     OpenKafkaTransaction,
     TopicInfo,
 )
-from syncpoint.participants.kafka.operating.findings import KafkaCheckRules
-from syncpoint.participants.kafka.operating.lost_markers import HangingTransaction
+from syncpoint.participants.kafka.diagnostics.hanging import HangingTransaction
+from syncpoint.participants.kafka.diagnostics.rules import KafkaCheckRules
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")

@@ -17,9 +17,9 @@ import pytest
 
 from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka import jars
-from syncpoint.participants.kafka.jars import Jar
-from syncpoint.participants.kafka.java import find_java, java_command
+from syncpoint.participants.kafka.embedded import jars
+from syncpoint.participants.kafka.embedded.jars import Jar
+from syncpoint.participants.kafka.embedded.java import find_java, java_command
 from tests.support.channel import add
 
 CONTENT = {"first": b"classes of the first", "second": b"classes of the second"}

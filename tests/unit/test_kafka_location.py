@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
 
 
 @pytest.mark.parametrize(

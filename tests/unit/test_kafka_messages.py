@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.participants.kafka import cluster, messages, wire
-from syncpoint.participants.kafka.finishing import KafkaBranchToken, WrittenRange
-from syncpoint.participants.kafka.messages import UnsupportedApiVersion, error_codes
+from syncpoint.participants.kafka.client import cluster, codec, requests
+from syncpoint.participants.kafka.client.requests import UnsupportedApiVersion, error_codes
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken, WrittenRange
 
 
 def test_a_version_is_never_negotiated() -> None:
     """A broker that prefers EndTxn v5 is sent v0, and one that has lost v0 nothing."""
-    request = messages.end_transaction("sp:x", 17, 3, commit=True)
+    request = requests.end_transaction("sp:x", 17, 3, commit=True)
     assert request.codec.version == 0
     request.check_supported({26: (0, 5)})
     for versions in ({26: (1, 5)}, {25: (0, 5)}, {}):
@@ -23,18 +23,18 @@ def test_a_version_is_never_negotiated() -> None:
 
 
 def test_what_ends_a_transaction_on_the_wire() -> None:
-    encoded = messages.end_transaction("sp:x", 17, 3, commit=True).content
+    encoded = requests.end_transaction("sp:x", 17, 3, commit=True).content
     assert encoded == b"\x00\x04sp:x" + (17).to_bytes(8) + (3).to_bytes(2) + b"\x01"
 
 
 def test_codes_are_found_however_they_are_nested() -> None:
-    added = wire.AddPartitionsResponse([("a", [(0, 0), (1, 3)]), ("b", [(0, 16)])])
+    added = codec.AddPartitionsResponse([("a", [(0, 0), (1, 3)]), ("b", [(0, 16)])])
     described = SimpleNamespace(transaction_states=[(15, "sp:x", "", 0, 0, 0, 0, [])])
     listed = SimpleNamespace(error_code=14, transaction_states=[("sp:x", 17, "Ongoing")])
     taken = SimpleNamespace(errors=[("a", [(0, 22)])])
     answers = (
-        wire.EndTxnResponse(51),
-        wire.InitProducerIdResponse(16, -1, -1),
+        codec.EndTxnResponse(51),
+        codec.InitProducerIdResponse(16, -1, -1),
         added,
         described,
         listed,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from syncpoint.participants.kafka.finishing import KafkaBranchToken, WrittenRange
-from syncpoint.participants.kafka.messages import format_error_code
-from syncpoint.participants.kafka.metadata import RequestRefused
-from syncpoint.participants.kafka.replies import (
+from syncpoint.participants.kafka.client.metadata import RequestRefused
+from syncpoint.participants.kafka.client.requests import format_error_code
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken, WrittenRange
+from syncpoint.participants.kafka.twophase.responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,
     KafkaTransactionStatus,

@@ -7,16 +7,20 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.participants.kafka import private
-from syncpoint.participants.kafka.lanes import UNKNOWN_OFFSET, PartitionQueue
-from syncpoint.participants.kafka.messages import KafkaErrorCode
-from syncpoint.participants.kafka.records import (
+from syncpoint.participants.kafka.client import aiokafka_compat
+from syncpoint.participants.kafka.client.requests import KafkaErrorCode
+from syncpoint.participants.kafka.producer.errors import (
+    RETRIABLE_ERRORS,
+    abort_error,
+    most_severe_code,
+)
+from syncpoint.participants.kafka.producer.queues import UNKNOWN_OFFSET, PartitionQueue
+from syncpoint.participants.kafka.producer.records import (
     Batch,
     ProducerOptions,
     partition_for_key,
     validate_record,
 )
-from syncpoint.participants.kafka.refusals import RETRIABLE_ERRORS, abort_error, most_severe_code
 
 OPTIONS = ProducerOptions(max_batch_size=200)
 NO_LOG_START = -1
@@ -164,6 +168,6 @@ def test_a_refusal_says_why_and_whether_to_run_again(code: int, part: str, retry
 def test_options_are_checked_together(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProducerOptions().check("events").codec == 0
     assert ProducerOptions(compression_type="gzip").check("events").codec == 1
-    monkeypatch.setattr(private, "can_compress", lambda kind: False)
+    monkeypatch.setattr(aiokafka_compat, "can_compress", lambda kind: False)
     with pytest.raises(ConfigurationError, match="zstd: pip install"):
         ProducerOptions(compression_type="zstd").check("events")

@@ -18,10 +18,10 @@ from aiokafka.protocol.transaction import (  # type: ignore[import-untyped]
     InitProducerIdRequest_v0,
 )
 
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.messages import KafkaRequest
-from syncpoint.participants.kafka.operating import requests
-from syncpoint.participants.kafka.wire import frame_request
+from syncpoint.participants.kafka.client import requests as messages
+from syncpoint.participants.kafka.client.codec import frame_request
+from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.diagnostics import admin_requests
 
 WHO = "sp:ü", 2**62, 2**15 - 1
 NUMBER = 4711
@@ -48,7 +48,7 @@ NUMBER = 4711
         (messages.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
         (messages.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
         (messages.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
-        (requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
+        (admin_requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
         (
             messages.list_offsets({"a": [0, 7]}, messages.EARLIEST, committed=True),
             OffsetRequest_v2(-1, 1, [("a", [(0, -2), (7, -2)])]),
@@ -101,7 +101,7 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
             FindCoordinatorRequest_v1,
             (9, 15, None, -1, "ü", 2**31 - 1),
         ),
-        (requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
+        (admin_requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
         (
             messages.list_offsets({}, messages.LATEST),
             OffsetRequest_v2,

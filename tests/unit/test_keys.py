@@ -20,8 +20,8 @@ from syncpoint import (
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.log.base import KeyAttempt, KeyState, Proposal
 from syncpoint.coordinator.model import ABORT, Claim, MemberId, TransactionId
-from syncpoint.coordinator.transaction import keys
-from syncpoint.coordinator.transaction.keys import KEY_SPACE
+from syncpoint.coordinator.transaction import idempotency
+from syncpoint.coordinator.transaction.idempotency import KEY_SPACE
 from syncpoint.participants.memory import Memory
 
 
@@ -68,12 +68,12 @@ async def test_of_many_callers_one_asks_the_log(
 
     placing = [asyncio.create_task(place("a")) for _ in range(50)]
     async with asyncio.timeout(10):
-        while len(asked) < 2 or keys._queues[engine]["a"].callers < 49:
+        while len(asked) < 2 or idempotency._queues[engine]["a"].callers < 49:
             await asyncio.sleep(0)
     go.set()
     assert await asyncio.gather(*placing) == [7] * 50
     assert len(asked) == 3, "who commits, who waits for him, and who finds that he has"
-    assert not keys._queues[engine]
+    assert not idempotency._queues[engine]
 
 
 async def test_after_an_abort_the_next_call_runs_anew(shop: Coordinator, stock: Memory) -> None:
@@ -148,7 +148,7 @@ async def test_a_log_that_does_not_answer_holds_nobody_longer_than_the_deadline(
     async def never(*_: object) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(keys, "GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(idempotency, "GRACE_SECONDS", 0.0)
     monkeypatch.setattr(engine_of(shop).log, "name_attempt", never)
     with pytest.raises(LogUnavailable, match=r"within 0\.05 s.* nothing was begun .* key 'a'"):
         async with shop.transaction(key="a", timeout=0.05):

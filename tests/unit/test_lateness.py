@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, Outcome, TransactionAborted, TransactionId
-from syncpoint.coordinator.runtime import standstill
+from syncpoint.coordinator.runtime import watchdog
 from syncpoint.participants.memory import Memory
 
 HERE = re.escape(str(Path(__file__)))
@@ -31,10 +31,10 @@ def shop(stock: Memory) -> Coordinator:
 async def test_a_loop_that_stood_still_names_the_line(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standstill, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
 
     def fetch_exchange_rate() -> None:
-        while not standstill.get_blocking_location(loop, 0.0):  # it is seen after the deadline only
+        while not watchdog.get_blocking_location(loop, 0.0):  # it is seen after the deadline only
             time.sleep(0.01)
         time.sleep(0.1)
 
@@ -58,11 +58,11 @@ async def test_a_loop_that_stood_still_names_the_line(
 async def test_a_thread_whose_loop_stood_still_names_the_line_too(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standstill, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
     began = threading.Event()
 
     def fetch_exchange_rate() -> None:
-        while not standstill.get_blocking_location(loop, 0.0):
+        while not watchdog.get_blocking_location(loop, 0.0):
             time.sleep(0.01)
         time.sleep(0.1)
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.copies import FetchIncarnation, are_different_servers
-from syncpoint.participants.postgres.lives import IncarnationTracker
-from syncpoint.participants.postgres.statements import PostgresBranchToken, PostgresServerInfo
+from syncpoint.participants.postgres.twophase.clones import FetchIncarnation, are_different_servers
+from syncpoint.participants.postgres.twophase.incarnations import IncarnationTracker
+from syncpoint.participants.postgres.twophase.statements import (
+    PostgresBranchToken,
+    PostgresServerInfo,
+)
 
 SYSTEM = 7
 

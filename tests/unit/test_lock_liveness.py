@@ -21,18 +21,18 @@ from syncpoint import (
     Settings,
     TransactionAborted,
 )
-from syncpoint.coordinator.engine.notes import LogBackedMetadata
+from syncpoint.coordinator.admin.locks import force_release, list_held_locks
+from syncpoint.coordinator.engine.metadata import LogBackedMetadata
 from syncpoint.coordinator.locks import lock as lock_module
 from syncpoint.coordinator.log.base import KeyAttempt
-from syncpoint.coordinator.members import shared
+from syncpoint.coordinator.members import kv
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.files import FileMembership
+from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited, identify_process
-from syncpoint.coordinator.members.shared import KVMembership
 from syncpoint.coordinator.model import LOCKS, Claim, MemberId, RunId, id_floor
-from syncpoint.coordinator.operating.locks import force_release, list_held_locks
-from syncpoint.coordinator.transaction import keys
-from syncpoint.saga import locks as saga_locks
+from syncpoint.coordinator.transaction import idempotency
+from syncpoint.saga.worker import locks as saga_locks
 from tests.support.optimistic import MemoryStore, Shelf
 from tests.support.virtual import virtual
 
@@ -67,7 +67,7 @@ def test_holder_death_is_certain_only_on_its_own_machine(is_local, monkeypatch):
     with subprocess.Popen([sys.executable, "-c", ""]) as child:
         pass
     namespace = identify_process().namespace if is_local else "another machine"
-    monkeypatch.setattr(shared, "identify_process", lambda: ProcessIdentity(child.pid, namespace))
+    monkeypatch.setattr(kv, "identify_process", lambda: ProcessIdentity(child.pid, namespace))
 
     @virtual
     async def scenario():
@@ -275,7 +275,7 @@ async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process
 
 async def test_key_held_by_an_unconfirmed_member_is_reported_as_in_use(monkeypatch):
     """The wait for that member's long failure-detection timeout is no outage of the log."""
-    monkeypatch.setattr(shared, "MIN_FAILURE_TIMEOUT", 0.05)
+    monkeypatch.setattr(kv, "MIN_FAILURE_TIMEOUT", 0.05)
     shelf = Shelf()
     crashed = await join(shelf, HOLDER, Heartbeat(1, 1, failure_detection_timeout=60))
     crashed._keepalive_task.cancel()
@@ -283,7 +283,7 @@ async def test_key_held_by_an_unconfirmed_member_is_reported_as_in_use(monkeypat
     async with Coordinator("memory:", cluster="a") as coordinator:
         engine = coordinator.engine()
         attempt = KeyAttempt(engine.generate_id(), 60_000, HOLDER)
-        await engine.log.name_attempt(Claim(keys.KEY_SPACE, "order"), attempt, None)
+        await engine.log.name_attempt(Claim(idempotency.KEY_SPACE, "order"), attempt, None)
         with pytest.MonkeyPatch.context() as patch, pytest.raises(TransactionAborted):
             patch.setattr(engine.members, "alive", restarted.alive)
             async with asyncio.timeout(10), coordinator.transaction(key="order", timeout=0.2):
@@ -300,8 +300,8 @@ async def test_waiter_whose_clock_is_ahead_honours_the_ttl_of_a_holder_it_never_
     silent = await join(shelf, one.engine().member)
     await silent.register_holder(86_400)
     silent._keepalive_task.cancel()
-    monkeypatch.setattr(shared, "MIN_FAILURE_TIMEOUT", 0.05)
-    monkeypatch.setattr(shared, "time", SimpleNamespace(time=lambda: tomorrow))
+    monkeypatch.setattr(kv, "MIN_FAILURE_TIMEOUT", 0.05)
+    monkeypatch.setattr(kv, "time", SimpleNamespace(time=lambda: tomorrow))
     latecomer = await join(shelf, WATCHER, Heartbeat(int(tomorrow * 1000), 1))
     monkeypatch.setattr(other.engine().members, "find_holder", latecomer.find_holder)
     async with one.lock("a", ttl=60):

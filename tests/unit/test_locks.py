@@ -21,7 +21,7 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.engine import engine
-from syncpoint.coordinator.locks import rules, taking
+from syncpoint.coordinator.locks import acquire, rules
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_answer
@@ -147,14 +147,14 @@ async def test_a_forgotten_name_gives_no_smaller_token(
         await log.raise_horizon(much_later)
         await log.forget(10, claims_before_ms=former + 2 * HOUR_MS)
 
-    name_ours = taking.LockAcquisition._try_claim
+    name_ours = acquire.LockAcquisition._try_claim
 
-    async def forgotten_before(self: taking.LockAcquisition, *arguments: object) -> object:
+    async def forgotten_before(self: acquire.LockAcquisition, *arguments: object) -> object:
         monkeypatch.undo()
         await forget()
         return await name_ours(self, *arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(taking.LockAcquisition, "_try_claim", forgotten_before)
+    monkeypatch.setattr(acquire.LockAcquisition, "_try_claim", forgotten_before)
     assert await _token(other, "a") > former + 2 * HOUR_MS
 
 
@@ -258,7 +258,7 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
             runs.append(1)
             if len(runs) == 1:
                 state = await _state(coordinator, "a")
-                await taking.try_release(coordinator.engine().log, "a", state)
+                await acquire.try_release(coordinator.engine().log, "a", state)
 
         await loses_it_once()
         assert len(runs) == 2
@@ -267,7 +267,7 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
                 coordinator.transactional(**wrong)  # type: ignore[call-overload]
 
 
-async def _state(coordinator: Coordinator, name: str) -> taking.KeyAttempt:
+async def _state(coordinator: Coordinator, name: str) -> acquire.KeyAttempt:
     found = await coordinator.engine().log.attempts("lock", "", 10)
     return found[name]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Outcome, TransactionAborted
-from syncpoint.coordinator.engine.transaction_log import TransactionLogger
+from syncpoint.coordinator.engine.transaction_logging import TransactionLogger
 from syncpoint.coordinator.model import Vote, Xid
 from syncpoint.testing import refuse
 from tests.support.told import Records

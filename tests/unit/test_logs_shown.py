@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.cli import app, main
-from syncpoint.coordinator.commands.log import log_app
-from syncpoint.coordinator.commands.outbox import outbox_app
-from syncpoint.coordinator.runtime import logs
+from syncpoint.coordinator.cli.log import log_app
+from syncpoint.coordinator.cli.outbox import outbox_app
+from syncpoint.coordinator.runtime import log_setup
 from tests.support.told import recording
 from tests.support.witness import WitnessedShop
 
@@ -103,7 +103,7 @@ def test_json_is_an_object_a_line_with_every_field() -> None:
         "syncpoint.trial", logging.WARNING, "file", 1, "é\n%s", ("it",), _raised("boom"),
         extra={"transaction": "t", "what": "seen", "participants": ["a"], "verdict": None},
     )  # fmt: skip
-    line = logs._create_json_formatter().format(record)
+    line = log_setup._create_json_formatter().format(record)
     assert "\n" not in line
     shown = json.loads(line)
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", shown.pop("time"))

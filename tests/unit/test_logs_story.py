@@ -9,7 +9,10 @@ from functools import partial
 import pytest
 
 from syncpoint import OutcomeUnknown
-from syncpoint.coordinator.engine.transaction_log import DebugTransactionLogger, TransactionLogger
+from syncpoint.coordinator.engine.transaction_logging import (
+    DebugTransactionLogger,
+    TransactionLogger,
+)
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.events import (
     AbortRequested,

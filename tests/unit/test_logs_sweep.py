@@ -18,8 +18,8 @@ from syncpoint.coordinator.log.base import (
     RecordUnreadable,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
-from syncpoint.coordinator.members.local import MemoryMembership
+from syncpoint.coordinator.log.state import LogState
+from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,

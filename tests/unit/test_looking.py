@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator import testing
+from syncpoint.coordinator.admin.collect import take_snapshot
+from syncpoint.coordinator.admin.detail import describe_transaction
+from syncpoint.coordinator.admin.next_action import NextActor
+from syncpoint.coordinator.admin.resolve import parse_order, resolve
+from syncpoint.coordinator.admin.snapshot import ClusterSnapshot, TransactionViewState
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.operating.examining import describe_transaction
-from syncpoint.coordinator.operating.looking import take_snapshot
-from syncpoint.coordinator.operating.next_step import NextActor
-from syncpoint.coordinator.operating.picture import ClusterSnapshot, TransactionViewState
-from syncpoint.coordinator.operating.resolving import parse_order, resolve
-from syncpoint.coordinator.server import watcher
-from syncpoint.coordinator.server.watcher import PollResult
+from syncpoint.coordinator.server.monitor import poller
+from syncpoint.coordinator.server.monitor.poller import PollResult
 from syncpoint.testing import Memory
 from tests.support.dashboard_place import DEAD, Place
 from tests.unit.ordering import until
@@ -131,8 +131,8 @@ async def test_what_is_counted_along_the_way_is_what_there_is(tmp_path: Path) ->
 async def test_a_daemon_looks_only_while_somebody_watches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "MIN_POLL_INTERVAL", 0.001)
-    monkeypatch.setattr(watcher, "IDLE_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(poller, "MIN_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(poller, "IDLE_POLL_INTERVAL", 0.001)
     place = Place(tmp_path)
     await place.coordinator.open(sweep=False)
     ours = place.house.desk.poller
@@ -156,7 +156,7 @@ async def test_a_daemon_looks_only_while_somebody_watches(
     left = place.leave(place.stock, ago_ms=60_000)
     assert left in (await place.get("/transactions")).text, "who asks gets a sight of now"
     await until(lambda: looks > 5)  # in case that more is asked
-    monkeypatch.setattr(watcher, "ACTIVE_SECONDS", 0.0)
+    monkeypatch.setattr(poller, "ACTIVE_SECONDS", 0.0)
     await until(lambda: ours._is_idle)
     stream = ours.subscribe(1.0)
     assert (await anext(stream)) is not None and not ours._is_idle

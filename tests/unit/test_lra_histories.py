@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.lra import driver, journal, keeper, model, rules
-from syncpoint.coordinator.lra.answers import SUCCESS_STATUS, CallbackResult
+from syncpoint.coordinator.lra import driver, journal, manager, model, rules
+from syncpoint.coordinator.lra.responses import SUCCESS_STATUS, CallbackResult
 from tests.support.lra_world import play
 
 SEEDS = range(100)
@@ -20,7 +20,7 @@ def _virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     def now_ms() -> int:
         return int(asyncio.get_running_loop().time() * 1000)
 
-    for module in (keeper, journal):
+    for module in (manager, journal):
         monkeypatch.setattr(module, "now_ms", now_ms)
 
 
@@ -45,8 +45,8 @@ def _successors_are_sure(make: Callable[..., Any]) -> Callable[..., Any]:
     ("module", "name", "bug"),
     [
         (driver, "read_callback", _no_answer_is_done),
-        (keeper, "Driver", _successors_are_sure(driver.LRADriver)),
-        (keeper.LRAManager, "_care_for", lambda *anything: asyncio.sleep(0)),
+        (manager, "Driver", _successors_are_sure(driver.LRADriver)),
+        (manager.LRAManager, "_care_for", lambda *anything: asyncio.sleep(0)),
         (rules, "begin_nested", lambda lra, nested: []),
     ],
 )

@@ -9,13 +9,7 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.addresses import CallbackAllowlist
-from syncpoint.coordinator.lra.answers import (
-    CallbackResult,
-    ParticipantResponse,
-    classify_callback,
-    classify_status,
-)
+from syncpoint.coordinator.lra.allowlist import CallbackAllowlist
 from syncpoint.coordinator.lra.model import (
     AfterDelivered,
     CallbackType,
@@ -29,8 +23,14 @@ from syncpoint.coordinator.lra.model import (
     ParticipantMoved,
     ParticipantResponded,
 )
+from syncpoint.coordinator.lra.responses import (
+    CallbackResult,
+    ParticipantResponse,
+    classify_callback,
+    classify_status,
+)
 from syncpoint.coordinator.lra.rules import LRARequestError
-from syncpoint.participants.lra.wire import Links, ParticipantStatus, parse_links
+from syncpoint.participants.lra.protocol import Links, ParticipantStatus, parse_links
 
 CLOSE, CANCEL = LRAOutcome.CLOSE, LRAOutcome.CANCEL
 WHOLE = Links("http://a/do", "http://a/undo", "http://a/how", "http://a/drop", "http://a/end")

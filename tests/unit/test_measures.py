@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from syncpoint import HeuristicOutcome, LogUnavailable, OutcomeUnknown, TransactionAborted
-from syncpoint.coordinator.engine import measures
-from syncpoint.coordinator.engine.measures import BUCKET_BOUNDS, CoordinatorStats
+from syncpoint.coordinator.engine import stats
+from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, CoordinatorStats
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind, Outcome, id_floor
@@ -157,7 +157,7 @@ async def test_a_commit_takes_few_instructions_for_it(shop: WitnessedShop) -> No
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
         nonlocal calls
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        ours = frame.f_code.co_filename == measures.__file__
+        ours = frame.f_code.co_filename == stats.__file__
         calls += ours
 
         def step(frame: FrameType, event: str, argument: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.participants.postgres.neighbours import ColocatedDatabases
+from syncpoint.participants.postgres.connection.capacity import ColocatedDatabases
 
 
 def test_those_of_one_server_are_neighbours_and_copies_of_it_are_not() -> None:

@@ -22,8 +22,8 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.transaction.asked import split_attachment
-from syncpoint.saga.forgetting import build_tombstone
+from syncpoint.coordinator.transaction.fingerprint_codec import split_attachment
+from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.testing import check_replay
 from tests.support.encryption import EXAMPLE, NEW_KEY, OLD_KEY, WRONG_KEY, aes_codec
 

@@ -9,10 +9,10 @@ from typing import Any, cast
 import psycopg
 import pytest
 
-from syncpoint.participants.postgres import pool as module
-from syncpoint.participants.postgres import room
-from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.pool import DEFAULT_IDLE_TIMEOUT, PostgresPool
+from syncpoint.participants.postgres.connection import capacity
+from syncpoint.participants.postgres.connection import pool as module
+from syncpoint.participants.postgres.connection.pool import DEFAULT_IDLE_TIMEOUT, PostgresPool
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from tests.support.virtual import virtual
 
 FOR_EVER = 1e6
@@ -59,7 +59,7 @@ def now() -> float:
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    for each in (module, room):
+    for each in (module, capacity):
         monkeypatch.setattr(each, "monotonic", now)
 
 
@@ -128,9 +128,9 @@ async def test_a_server_without_room_lowers_what_is_asked_of_it() -> None:
     got = await asyncio.gather(*tried, return_exceptions=True)
     assert [isinstance(each, psycopg.Error) for each in got] == [False] * 3 + [True] * 2
     assert pool.capacity.limit == 3
-    await asyncio.sleep(room.GROWTH_INTERVAL * 2)
+    await asyncio.sleep(capacity.GROWTH_INTERVAL * 2)
     assert pool.capacity.limit == 5
-    await asyncio.sleep(room.GROWTH_INTERVAL * 100)
+    await asyncio.sleep(capacity.GROWTH_INTERVAL * 100)
     assert pool.capacity.limit == 8
 
 
@@ -230,7 +230,7 @@ async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
     server = Server(3, queues=True)
     pool = PostgresPool(server.open, size=20)
     pool.enable_pooler_mode()
-    assert pool.capacity.limit == room.INITIAL_POOLER_LIMIT
+    assert pool.capacity.limit == capacity.INITIAL_POOLER_LIMIT
     waiting = [asyncio.create_task(pool.acquire(FOR_EVER)) for _ in range(5)]
     await asyncio.sleep(1.0)
     assert sum(each.done() for each in waiting) == 3 == pool.capacity.limit
@@ -242,5 +242,5 @@ async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
 async def test_behind_a_pooler_with_room_as_many_work_as_the_pool_has() -> None:
     pool = PostgresPool(Server(99).open, size=20)
     pool.enable_pooler_mode()
-    await asyncio.sleep(room.INITIAL_GROWTH_INTERVAL * 12)
+    await asyncio.sleep(capacity.INITIAL_GROWTH_INTERVAL * 12)
     assert pool.capacity.limit == 20

@@ -9,8 +9,8 @@ import pytest
 
 from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres import programs
-from syncpoint.participants.postgres.programs import find_binaries, read_major_version
+from syncpoint.participants.postgres import binaries
+from syncpoint.participants.postgres.binaries import find_binaries, read_major_version
 from tests.support.channel import add
 
 
@@ -20,12 +20,12 @@ def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
     monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
-    monkeypatch.setattr(programs, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
-    monkeypatch.setattr(programs, "_ROOT_CACHE_DIR", tmp_path / "cache of root")
-    monkeypatch.setattr(programs, "server_user", lambda: None)
+    monkeypatch.setattr(binaries, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
+    monkeypatch.setattr(binaries, "_ROOT_CACHE_DIR", tmp_path / "cache of root")
+    monkeypatch.setattr(binaries, "server_user", lambda: None)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
-    for major in range(programs.OLDEST_MAJOR, programs.NEWEST_MAJOR + 1):
+    for major in range(binaries.OLDEST_MAJOR, binaries.NEWEST_MAJOR + 1):
         monkeypatch.delenv(f"SYNCPOINT_POSTGRESQL_{major}", raising=False)
 
 
@@ -79,8 +79,8 @@ def test_a_server_that_may_not_enter_the_cache_gets_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Root's own is closed to the user whom the server runs as."""
-    monkeypatch.setattr(programs, "server_user", lambda: 65534)
-    monkeypatch.setattr(programs, "is_world_accessible", lambda path: "cache of root" in str(path))
+    monkeypatch.setattr(binaries, "server_user", lambda: 65534)
+    monkeypatch.setattr(binaries, "is_world_accessible", lambda path: "cache of root" in str(path))
     assert find_binaries(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"
 
 
@@ -88,8 +88,8 @@ def test_who_may_enter_is_read_from_the_permissions(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     (closed / "open").mkdir()
-    assert not programs.is_world_accessible(closed / "open")
-    assert programs.is_world_accessible(Path(os.sep))
+    assert not binaries.is_world_accessible(closed / "open")
+    assert binaries.is_world_accessible(Path(os.sep))
 
 
 def test_programs_that_do_not_run_are_named(tmp_path: Path) -> None:

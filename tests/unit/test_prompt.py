@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.sweep import RecoveryCase
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.commands.recover import RecoveryReport, _format_summary, _to_json
+from syncpoint.coordinator.cli.commands.recover import RecoveryReport, _format_summary, _to_json
 
 
 def test_what_nobody_could_look_at_is_not_counted_as_none() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id, now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop, read_record
-from syncpoint.coordinator.engine.sweep import RecoveryCase
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
     CompletionMark,
@@ -25,7 +25,7 @@ from syncpoint.coordinator.log.base import (
     scan_all_records,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (
     ABORT,

@@ -28,7 +28,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 from structlog.stdlib import get_logger
 
 from syncpoint import AlreadyDecided, ConfigurationError, Coordinator, IdempotencyKeyConflict
-from syncpoint.coordinator.transaction.asked import (
+from syncpoint.coordinator.transaction.fingerprint_codec import (
     CallFingerprint,
     encode_fingerprint,
     split_attachment,

@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint import TransactionError
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.saga.started import RunHandle
+from syncpoint.saga.worker.handle import RunHandle
 from syncpoint.testing import lose_answer, unreachable
 from tests.unit.ordering import Order, Shop, until
 

@@ -11,8 +11,8 @@ from uuid import UUID
 import pytest
 
 from syncpoint.coordinator.errors import SagaCompensated
-from syncpoint.saga.raised import DeclaredErrorCodec, format_declared_error
-from syncpoint.saga.values import MAX_VALUE_BYTES
+from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec, format_declared_error
+from syncpoint.saga.serialization.values import MAX_VALUE_BYTES
 
 
 @dataclass

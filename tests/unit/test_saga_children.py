@@ -18,9 +18,9 @@ from syncpoint import (
     StepFailed,
     TransactionError,
 )
-from syncpoint.saga import intervening
-from syncpoint.saga.driver import SagaDriver
-from syncpoint.saga.journals import intervene
+from syncpoint.saga.core import interventions
+from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
 from tests.support.saga_family import Family
 from tests.unit.ordering import until
@@ -161,9 +161,9 @@ async def test_child_that_fails_to_compensate_blocks_parent(family, action):
 
     family.unpack_fails = False
     saga, judge = {
-        "resume child": ("child", lambda course: intervening.resume(course, "ada", "fixed")),
-        "skip in child": ("child", lambda course: intervening.skip(course, "pack", "ada", "-")),
-        "skip in parent": ("order", lambda course: intervening.skip(course, "ship", "ada", "-")),
+        "resume child": ("child", lambda course: interventions.resume(course, "ada", "fixed")),
+        "skip in child": ("child", lambda course: interventions.skip(course, "pack", "ada", "-")),
+        "skip in parent": ("order", lambda course: interventions.skip(course, "ship", "ada", "-")),
     }[action]
     assert (await intervene(family.sagas.engine().journal, saga, judge)).event
     await until(lambda: "release" in family.calls and len(family.sagas.engine().drivers) < 2)
@@ -260,7 +260,7 @@ async def test_background_task_of_a_completed_step_can_start_a_saga(family):
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("by_handle", [False, True])
 async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle):
-    monkeypatch.setattr("syncpoint.saga.threads.INITIAL_STALL_TIMEOUT", 600.0)
+    monkeypatch.setattr("syncpoint.saga.worker.thread_pool.INITIAL_STALL_TIMEOUT", 600.0)
     settings = msgspec.structs.replace(QUICK, saga_threads=slots, active_most=1)
     coordinator = Coordinator("memory:", cluster="shop", settings=settings)
     sagas, working = Sagas(coordinator), threading.BoundedSemaphore(slots)

@@ -9,8 +9,7 @@ import pytest
 
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
-from syncpoint.saga import codec
-from syncpoint.saga.model import (
+from syncpoint.saga.core.model import (
     AttemptFailed,
     AttemptRetried,
     CancelRequested,
@@ -54,6 +53,7 @@ from syncpoint.saga.model import (
     VersionChosen,
     WriterToken,
 )
+from syncpoint.saga.journal import codec
 
 RUN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 ATTEMPT = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a12")

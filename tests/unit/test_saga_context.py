@@ -16,8 +16,8 @@ from pydantic import SecretStr
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.saga.forgetting import build_tombstone
-from syncpoint.saga.journals import find_run
+from syncpoint.saga.journal.retention import build_tombstone
+from syncpoint.saga.journal.store import find_run
 from syncpoint.testing import QUICK, Memory, check_replay
 from tests.unit.ordering import until
 

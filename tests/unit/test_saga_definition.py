@@ -18,10 +18,10 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.memory import Memory
-from syncpoint.saga.compensation import Unknown
-from syncpoint.saga.definition import SagaRegistry
-from syncpoint.saga.dialogue import FunctionReturned
-from syncpoint.saga.model import StepMode
+from syncpoint.saga.core.commands import FunctionReturned
+from syncpoint.saga.core.model import StepMode
+from syncpoint.saga.definition.compensation import Unknown
+from syncpoint.saga.definition.registry import SagaRegistry
 from tests.support.saga_runs import Played, definitions
 
 

@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Coordinator, Sagas, SagaState
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
-from syncpoint.saga.forgetting import build_tombstone, purge_sagas
+from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
 from syncpoint.testing import QUICK
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, SagaCompensated
-from syncpoint.saga import engine as saga_engine
-from syncpoint.saga import next_move, protocol
-from syncpoint.saga.course import SagaJournalState, StepState
-from syncpoint.saga.driver import SagaDriver
-from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.core import next_action, protocol
+from syncpoint.saga.core.state import SagaJournalState, StepState
+from syncpoint.saga.replay.runner import FunctionRunner
+from syncpoint.saga.worker import engine as saga_engine
+from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
 from tests.unit.ordering import Order, Shop, SoldOut, until
 
@@ -68,7 +68,7 @@ async def test_a_step_may_declare_that_its_own_saga_was_undone(shop: Shop) -> No
 
 
 async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(next_move, "MAX_STEPS", 5)
+    monkeypatch.setattr(next_action, "MAX_STEPS", 5)
 
     @shop.sagas.step(harmless=True)
     async def look(name: str) -> None:
@@ -107,7 +107,7 @@ async def test_a_saga_whose_function_is_gone_is_told(
 async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked, look = 0, next_move.next_action
+    looked, look = 0, next_action.next_action
 
     def count(course: SagaJournalState, step: StepState) -> Any:
         nonlocal looked

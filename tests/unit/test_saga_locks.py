@@ -15,10 +15,10 @@ from syncpoint import (
     Sagas,
     Unknown,
 )
-from syncpoint.coordinator.locks import rules, taking
+from syncpoint.coordinator.locks import acquire, rules
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.locks import SagaLock, release_ended_saga_locks
+from syncpoint.saga.worker.locks import SagaLock, release_ended_saga_locks
 
 NAME = "order/42"
 
@@ -98,7 +98,7 @@ async def test_a_step_that_is_called_again_finds_what_the_saga_has() -> None:
         holder = rules.run_to_holder(RunId(engine.generate_id()))
         tickets = set()
         for _ in range(2):
-            wanted = taking.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)
+            wanted = acquire.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)
             tickets.add(await wanted.acquire(engine.loop.time()))
         assert len(tickets) == 1
 

@@ -14,9 +14,9 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.memory import Memory
-from syncpoint.saga import loop
-from syncpoint.saga.dialogue import FunctionRaised, FunctionReturned
-from syncpoint.saga.replay import FunctionRunner
+from syncpoint.saga.core.commands import FunctionRaised, FunctionReturned
+from syncpoint.saga.replay import loop
+from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga_runs import Played, definitions
 
 sagas = definitions()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.saga.definition import SagaRegistry, check_unique_saga_names
+from syncpoint.saga.definition.registry import SagaRegistry, check_unique_saga_names
 from tests.support.saga_runs import Played, definitions
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
-from syncpoint.saga.dialogue import FunctionReturned
-from syncpoint.saga.options import StepOptions
+from syncpoint.saga.core.commands import FunctionReturned
+from syncpoint.saga.definition.options import StepOptions
 from syncpoint.testing import Memory
 from tests.support.saga_runs import Played, definitions
 

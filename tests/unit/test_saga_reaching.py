@@ -26,8 +26,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
 from syncpoint import ConfigurationError, TransactionError
-from syncpoint.saga import intervening
-from syncpoint.saga.journals import intervene
+from syncpoint.saga.core import interventions
+from syncpoint.saga.journal.store import intervene
 from tests.unit.ordering import Order, Shop, until
 
 provider = ""
@@ -335,7 +335,7 @@ async def test_a_saga_that_is_under_way_is_kept(charged: list[str], held: str) -
         await intervene(
             shop.sagas.engine().journal,
             "order-1",
-            lambda course: intervening.resume(course, "eve", "mended"),
+            lambda course: interventions.resume(course, "eve", "mended"),
         )
         assert await handle.result() == "receipt for 1.5 kg"
     assert "release" not in shop.did

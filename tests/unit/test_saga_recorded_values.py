@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
-from syncpoint.saga import event_values, shapes
+from syncpoint.saga.serialization import event_values, schemas
 from syncpoint.testing import QUICK
 from tests.unit.ordering import until
 
@@ -131,7 +131,7 @@ def test_typed_event_arrives_as_it_was_sent(event_type, value):
     ],
 )
 def test_schema_check_agrees_with_pydantic(value, reason):
-    misfit = shapes.explain_schema_violation(shapes.encode_schema(Approval), value)
+    misfit = schemas.explain_schema_violation(schemas.encode_schema(Approval), value)
     assert reason in misfit and bool(misfit) == bool(reason)
 
 

@@ -9,8 +9,13 @@ from uuid import UUID
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
-from syncpoint.saga.dialogue import FunctionRaised, FunctionReturned, StepRejected, TimerElapsed
-from syncpoint.saga.model import CompensationCause, StepId, StepResult
+from syncpoint.saga.core.commands import (
+    FunctionRaised,
+    FunctionReturned,
+    StepRejected,
+    TimerElapsed,
+)
+from syncpoint.saga.core.model import CompensationCause, StepId, StepResult
 from tests.support.saga_runs import BEGAN_MS, Played, definitions
 
 sagas = definitions()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from syncpoint.saga import engine as saga_engine
+from syncpoint.saga.worker import engine as saga_engine
 from tests.unit.ordering import Order, Shop, until
 
 LIVENESS_WAIT = 1.0

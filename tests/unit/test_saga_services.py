@@ -15,11 +15,15 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart
-from syncpoint.saga import codec
-from syncpoint.saga import engine as saga_engine
-from syncpoint.saga.journals import get_service
-from syncpoint.saga.program import _locate_function
-from syncpoint.saga.service import LocalProgram, ServiceIdentity, explain_foreign
+from syncpoint.saga.core.service import (
+    LocalProgram,
+    ServiceIdentity,
+    _locate_function,
+    explain_foreign,
+)
+from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.store import get_service
+from syncpoint.saga.worker import engine as saga_engine
 from tests.unit.ordering import Order, Shop, until
 
 BOTH = (("orders", "events"), ("payments", "events"))
@@ -156,11 +160,13 @@ async def test_an_id_of_another_service_without_a_name_is_refused(
 ) -> None:
     log = "memory:without-names"
     one, other = Shop(log), Shop(log)
-    monkeypatch.setattr("syncpoint.saga.program._locate_function", lambda _: ("python -c … A", ""))
+    monkeypatch.setattr(
+        "syncpoint.saga.core.service._locate_function", lambda _: ("python -c … A", "")
+    )
     async with one.coordinator, other.coordinator:
         await one.place_order.with_id("order-42")(Order("ada"))
         monkeypatch.setattr(
-            "syncpoint.saga.program._locate_function", lambda _: ("python -c … B", "")
+            "syncpoint.saga.core.service._locate_function", lambda _: ("python -c … B", "")
         )
         with pytest.raises(TransactionError, match=r"started by python -c … A, and this is .* B"):
             await other.place_order.with_id("order-42")(Order("ada"))

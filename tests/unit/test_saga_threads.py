@@ -14,9 +14,9 @@ import msgspec
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
-from syncpoint.saga import calling
-from syncpoint.saga.journals import read_entries
-from syncpoint.saga.model import AttemptFailed, AttemptRetried, JournalEntry, SagaParked
+from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntry, SagaParked
+from syncpoint.saga.journal.store import read_entries
+from syncpoint.saga.worker import executor
 from syncpoint.testing import QUICK, saga_clock
 from tests.unit.ordering import until
 
@@ -63,7 +63,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
 
 async def test_a_wide_saga_runs_few_steps_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.saga.threads.INITIAL_STALL_TIMEOUT", 600.0)
+    monkeypatch.setattr("syncpoint.saga.worker.thread_pool.INITIAL_STALL_TIMEOUT", 600.0)
     coordinator, sagas = service()
     at_work, most, counting = 0, 0, threading.Lock()
 
@@ -240,7 +240,7 @@ async def test_what_is_short_for_a_moment_is_no_failure(
 async def test_what_stays_short_counts_in_the_end(
     sagas: Sagas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calling, "MAX_SHORTAGE_RETRIES", 3)
+    monkeypatch.setattr(executor, "MAX_SHORTAGE_RETRIES", 3)
     calls = []
 
     @sagas.step(harmless=True, backoff=0.001)
@@ -277,4 +277,9 @@ async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
 
 
 def test_a_step_that_has_failed_for_days_is_tried_again() -> None:
-    assert [calling.backoff_delay(0.5, failures) for failures in (1, 2, 4, 9000)] == [0.5, 1, 4, 30]
+    assert [executor.backoff_delay(0.5, failures) for failures in (1, 2, 4, 9000)] == [
+        0.5,
+        1,
+        4,
+        30,
+    ]

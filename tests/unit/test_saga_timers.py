@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core.model import SagaState
 from tests.support.saga_deploys import DAY, Deploys, script
 
 TRIAL = 30 * DAY

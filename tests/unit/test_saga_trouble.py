@@ -11,8 +11,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, SagaCompensated
-from syncpoint.saga.events import CancelOperation
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core.events import CancelOperation
+from syncpoint.saga.core.model import SagaState
 from syncpoint.testing import QUICK
 from tests.unit.ordering import Order, Shop, until
 

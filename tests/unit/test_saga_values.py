@@ -22,11 +22,14 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.saga.carried import safe_str
-from syncpoint.saga.objects import InstanceRegistry
-from syncpoint.saga.raised import DeclaredErrorCodec, to_cause, to_step_failure
-from syncpoint.saga.signature import RecordedFunction
-from syncpoint.saga.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
+from syncpoint.saga.definition.signature import InstanceRegistry, RecordedFunction
+from syncpoint.saga.serialization.exceptions import (
+    DeclaredErrorCodec,
+    safe_str,
+    to_cause,
+    to_step_failure,
+)
+from syncpoint.saga.serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
 
 
 class Colour(Enum):

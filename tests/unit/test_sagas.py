@@ -16,10 +16,10 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import SagaPage
 from syncpoint.coordinator.model import MemberId, RunId
-from syncpoint.saga import engine as saga_engine
-from syncpoint.saga import intervening
-from syncpoint.saga.journals import intervene
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core import interventions
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK, assert_atomic, crash_at, lose_answer
 from tests.unit.ordering import Order, Shop, SoldOut, until
 
@@ -317,7 +317,7 @@ async def test_who_waits_for_a_parked_saga_is_told(shop: Shop) -> None:
             await handle.result()
     room["window"] = 4
     await intervene(
-        sagas.engine().journal, "trip", lambda course: intervening.resume(course, "eve", "mended")
+        sagas.engine().journal, "trip", lambda course: interventions.resume(course, "eve", "mended")
     )
     assert await handle.result() == 4
 

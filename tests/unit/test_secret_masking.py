@@ -14,9 +14,9 @@ from pydantic import Secret, SecretBytes, SecretStr
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, SagaCompensated, Sagas, TransactionError
 from syncpoint.coordinator.cli import main
-from syncpoint.saga.model import EventAwaited, EventSent
-from syncpoint.saga.sending import parse_event_value
-from syncpoint.saga.shapes import encode_schema
+from syncpoint.saga.core.model import EventAwaited, EventSent
+from syncpoint.saga.journal.external_events import parse_event_value
+from syncpoint.saga.serialization.schemas import encode_schema
 from tests.support.saga_journals import JournalFile
 
 CLEAR = "hunter2"

@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, BranchId, LogId, TransactionId
-from syncpoint.participants.http.lately import ExpiringMap
+from syncpoint.participants.http.handler import ExpiringMap
 from syncpoint.participants.http.messages import (
     CallMessage,
     InvalidMessage,

@@ -14,7 +14,7 @@ from syncpoint import Coordinator, Sagas, Settings
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import location
+from syncpoint.participants.kafka import config
 from syncpoint.postgres import PostgreSQL
 
 PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
@@ -38,7 +38,7 @@ SECTIONS: dict[str, Mapping[str, Any]] = {
     "Coordinator": _defaults(Coordinator),
     "Settings": _fields(Settings),
     "PostgreSQL": _defaults(PostgreSQL),
-    "Kafka": _defaults(Kafka) | dict.fromkeys(location._SECURITY_OPTIONS),
+    "Kafka": _defaults(Kafka) | dict.fromkeys(config._SECURITY_OPTIONS),
     "Services": _defaults(Services),
     "Sagas": _defaults(Sagas),
     "[serve]": _fields(ServerConfig),

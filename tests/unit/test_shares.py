@@ -9,7 +9,7 @@ import msgspec
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
-from syncpoint.coordinator.engine.sweep import (
+from syncpoint.coordinator.engine.recovery_rules import (
     TAKEOVER_AFTER_SWEEPS,
     RecoveryAssignment,
     RecoveryCase,

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from syncpoint.coordinator.model import BranchId
-from syncpoint.participants.postgres.slots import PreparedSlots
+from syncpoint.participants.postgres.twophase.slots import PreparedSlots
 
 FOR_EVER = 1e12
 A, B, C, D = (BranchId(letter * 16) for letter in "abcd")

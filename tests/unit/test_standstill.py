@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, Status
-from syncpoint.coordinator.runtime import threads
-from syncpoint.coordinator.runtime.threads import EventLoopBlocked, LoopThread, run_on_loop
+from syncpoint.coordinator.runtime import loop_thread
+from syncpoint.coordinator.runtime.loop_thread import EventLoopBlocked, LoopThread, run_on_loop
 from syncpoint.coordinator.transaction import scope
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.participants.memory import Memory
@@ -31,7 +31,7 @@ def shop(stock: Memory) -> Coordinator:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "_INITIAL_WAIT", 0.01)
+    monkeypatch.setattr(loop_thread, "_INITIAL_WAIT", 0.01)
     monkeypatch.setattr(scope, "GRACE_SECONDS", 0.05)
     monkeypatch.setattr(transactions, "GRACE_SECONDS", 0.05)
 

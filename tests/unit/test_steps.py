@@ -21,7 +21,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from syncpoint.saga.operation import CommittedAttempt, TransactionalOperation
+from syncpoint.saga.worker.transactional_step import CommittedAttempt, TransactionalOperation
 from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
 
 CLAIM = step_claim(RunId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"), "book", "work")

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.engine.sweep import horizon_candidate, low_watermark, smallest_clock_ms
+from syncpoint.coordinator.engine.recovery_rules import (
+    horizon_candidate,
+    low_watermark,
+    smallest_clock_ms,
+)
 from syncpoint.coordinator.log.base import DecisionRecord, RegisteredResource
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (

@@ -128,7 +128,7 @@ class Late(Memory):
 async def test_who_was_away_at_the_start_takes_part_later(
     monkeypatch: pytest.MonkeyPatch, records: Records
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.engine.opening.REOPEN_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr("syncpoint.coordinator.engine.participants.REOPEN_INTERVAL_SECONDS", 0.02)
     there, late, slow = Memory("there"), Late("late", 2), Late("slow", 0)
     slow.hangs = True
     settings = Settings(scan_timeout=0.05, sweep_interval=0.01)
@@ -159,7 +159,7 @@ async def test_who_was_away_at_the_start_takes_part_later(
 async def test_two_names_of_one_resource_are_refused_also_when_one_comes_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.engine.opening.REOPEN_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("syncpoint.coordinator.engine.participants.REOPEN_INTERVAL_SECONDS", 0.01)
 
     class Same(Late):
         async def open(self, binding: ParticipantBinding) -> str:

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from rich.console import Group
 
-from syncpoint.coordinator.commands.output import print_json, stdout_console
+from syncpoint.coordinator.cli.output import print_json, stdout_console
 from syncpoint.coordinator.errors import StepFailed, TransactionAborted
-from syncpoint.coordinator.runtime import logs
-from syncpoint.coordinator.runtime.logs import log_event, log_transaction
-from syncpoint.coordinator.texts import escape_text
+from syncpoint.coordinator.runtime import log_setup
+from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
+from syncpoint.coordinator.sanitize import escape_text
 from tests.support.told import ID as ID_IN_TEXT
 from tests.unit.test_errors import ID
 
@@ -78,7 +78,7 @@ def test_a_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixtur
     assert second.getMessage() == f"saga {SHOWN}, 100%"
     assert third.getMessage() == f"transaction {ID}: {SHOWN}" and ID_IN_TEXT.search(third.message)
     assert vars(first)["saga"] == ODD and first.msg == "saga %s, %d times"
-    as_json = logs._create_json_formatter().format(first)
+    as_json = log_setup._create_json_formatter().format(first)
     assert __import__("json").loads(as_json)["message"] == f"saga {ODD}, 2 times"
     assert escape_text(as_json) == as_json, "a terminal obeys it"
 
@@ -89,7 +89,7 @@ def test_our_programs_show_records_of_others_in_one_line_too() -> None:
     except ValueError:
         raised = sys.exc_info()
     record = logging.LogRecord("asyncio", logging.ERROR, __file__, 1, "%s", (ODD,), raised)
-    first, *rest = logs._TextFormatter("%(levelname)s: %(message)s").format(record).split("\n")
+    first, *rest = log_setup._TextFormatter("%(levelname)s: %(message)s").format(record).split("\n")
     assert first == f"ERROR: {SHOWN}" and len(rest) > 3
     assert all(line.startswith("  ") and escape_text(line) == line for line in rest)
 

@@ -12,8 +12,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionAborted, Unknown
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
-from syncpoint.saga import engine as saga_engine
-from syncpoint.saga.model import SagaState
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK, Memory
 from tests.unit.ordering import until
 

@@ -26,7 +26,7 @@ from typing_extensions import TypedDict
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.values import classes, stored
-from syncpoint.saga.values import RecordedByNewerCode, RecordedValueCodec
+from syncpoint.saga.serialization.values import RecordedByNewerCode, RecordedValueCodec
 
 T = TypeVar("T")
 LISBON = ZoneInfo("Europe/Lisbon")

@@ -18,8 +18,12 @@ from pydantic import BaseModel, PrivateAttr, SecretStr
 from typing_extensions import TypedDict
 
 from syncpoint import TransactionError
-from syncpoint.saga.event_values import EventType, encode_event
-from syncpoint.saga.values import ArgumentsCodec, RecordedByNewerCode, RecordedValueCodec
+from syncpoint.saga.serialization.event_values import EventType, encode_event
+from syncpoint.saga.serialization.values import (
+    ArgumentsCodec,
+    RecordedByNewerCode,
+    RecordedValueCodec,
+)
 
 T = TypeVar("T")
 AMBIGUOUS = datetime(2026, 10, 25, 1, 30, fold=1, tzinfo=ZoneInfo("Europe/Lisbon"))

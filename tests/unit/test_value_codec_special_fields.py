@@ -17,10 +17,14 @@ from pydantic import BaseModel, BeforeValidator, ImportString, SecretStr, WrapVa
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, TransactionError
 from syncpoint.coordinator.values.stored import MASK, differs_in_fields_set
-from syncpoint.saga import shapes
-from syncpoint.saga.event_values import EventType, encode_event, explain_invalid_event
-from syncpoint.saga.masking import mask_by_schema
-from syncpoint.saga.values import ArgumentsCodec, RecordedByNewerCode, RecordedValueCodec
+from syncpoint.saga.serialization import schemas
+from syncpoint.saga.serialization.event_values import EventType, encode_event, explain_invalid_event
+from syncpoint.saga.serialization.masking import mask_by_schema
+from syncpoint.saga.serialization.values import (
+    ArgumentsCodec,
+    RecordedByNewerCode,
+    RecordedValueCodec,
+)
 from syncpoint.testing import QUICK
 
 
@@ -113,8 +117,8 @@ def test_combined_flag_is_accepted_as_an_event():
     both, expected = Access.READ | Access.WRITE, EventType(Access, "e")
     assert explain_invalid_event(expected.schema, encode_event("e", both)) == ""
     assert expected.read(encode_event("e", both)).value is both
-    assert shapes.explain_schema_violation(shapes.encode_schema(Grant), b'{"access": 3}') == ""
-    assert "Expected `int`" in shapes.explain_schema_violation(expected.schema, b'"read"')
+    assert schemas.explain_schema_violation(schemas.encode_schema(Grant), b'{"access": 3}') == ""
+    assert "Expected `int`" in schemas.explain_schema_violation(expected.schema, b'"read"')
 
 
 class Login(BaseModel):
@@ -137,8 +141,8 @@ def test_secret_behind_a_validator_is_masked():
     names = ("before", "wrapped", "plain")
     sent = {"logins": [{"user": "ann", **dict.fromkeys(names, "hunter2")}]}
     masked = {"logins": [{"user": "ann", **dict.fromkeys(names, MASK)}]}
-    assert mask_by_schema(sent, shapes.encode_schema(Logins)) == masked
+    assert mask_by_schema(sent, schemas.encode_schema(Logins)) == masked
     assert (
-        shapes.explain_schema_violation(shapes.encode_schema(Logins), b'{"logins": "anything"}')
+        schemas.explain_schema_violation(schemas.encode_schema(Logins), b'{"logins": "anything"}')
         == ""
     )

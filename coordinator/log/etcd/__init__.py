@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.etcd.log import EtcdLog
+from .log import EtcdLog
 
 __all__ = ["EtcdLog"]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.log.shared.layout import is_unchanged
-from syncpoint.coordinator.log.shared.store import LogStore, raise_as_unavailable
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, Put
+from ...errors import LogFull, LogUnavailable
+from ...runtime.log_setup import log_event
+from ...stores.etcd.client import EtcdStore
+from ...stores.operations import KeyValue, KVTransaction, Put
+from ..kv.keyspace import is_unchanged
+from ..kv.store import LogStore, raise_as_unavailable
 
 logger = logging.getLogger("syncpoint.log")
 

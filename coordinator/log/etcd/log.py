@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.log.etcd import inspection
-from syncpoint.coordinator.log.etcd.compaction import EtcdCompactor
-from syncpoint.coordinator.log.etcd.opening import first_reachable_member, read_cluster_status
-from syncpoint.coordinator.log.shared.log import KeyValueLog
-from syncpoint.coordinator.log.shared.store import LogStore
-from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.stores.base import StoreIdentity
+from ...config import Settings
+from ...participant import LogCheck
+from ...stores.base import StoreIdentity
+from ...stores.etcd.client import EtcdStore
+from ...stores.etcd.url import EtcdURL
+from ..kv.log import KeyValueLog
+from ..kv.store import LogStore
+from . import check as inspection
+from .cluster import first_reachable_member, read_cluster_status
+from .compaction import EtcdCompactor
 
 
 class EtcdLog(KeyValueLog):

@@ -10,9 +10,9 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.status import EtcdMemberStatus
+from ...errors import ConfigurationError, LogUnavailable
+from ...stores.etcd.client import EtcdStore
+from ...stores.etcd.status import EtcdMemberStatus
 
 Version = tuple[int, ...]
 

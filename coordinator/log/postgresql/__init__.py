@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.postgresql.log import PostgreSQLLog
+from .log import PostgreSQLLog
 
 __all__ = ["PostgreSQLLog"]

@@ -7,21 +7,21 @@ from __future__ import annotations
 
 from functools import partial
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import LogIdentity, Proposal, ProposalResult
-from syncpoint.coordinator.log.postgresql import inspection
-from syncpoint.coordinator.log.postgresql.timelines import accept_timeline, find_restore
-from syncpoint.coordinator.log.rows import encode_proposal, pack_id
-from syncpoint.coordinator.log.shared.log import KeyValueLog
-from syncpoint.coordinator.log.shared.proposing import build_proposal_step, explain_rejection
-from syncpoint.coordinator.model import DecisionSQLBuilder, LogLocation, TransactionId
-from syncpoint.coordinator.participant import LogCheck
-from syncpoint.coordinator.postgresql.client import PostgresStore
-from syncpoint.coordinator.postgresql.continuity import RecordKeys, ServerState
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.postgresql.session import StoreSession
-from syncpoint.coordinator.stores.base import StoreIdentity, StoreRolledBack
-from syncpoint.coordinator.stores.operations import Put
+from ...config import Settings
+from ...model import DecisionSQLBuilder, LogLocation, TransactionId
+from ...participant import LogCheck
+from ...stores.base import StoreIdentity, StoreRolledBack
+from ...stores.operations import Put
+from ...stores.postgresql.client import PostgresStore
+from ...stores.postgresql.continuity import RecordKeys, ServerState
+from ...stores.postgresql.session import StoreSession
+from ...stores.postgresql.url import PostgresURL
+from ..base import LogIdentity, Proposal, ProposalResult
+from ..kv.log import KeyValueLog
+from ..kv.proposals import build_proposal_step, explain_rejection
+from ..rows import encode_proposal, pack_id
+from . import check as inspection
+from .timelines import accept_timeline, find_restore
 
 PREFIX = "log"
 """Prefix of all keys in the table, which holds a single log."""

@@ -9,26 +9,26 @@ import logging
 import time
 from contextlib import closing, suppress
 
-from syncpoint.coordinator.errors import LogFull
-from syncpoint.coordinator.log.incidents import (
+from ...errors import LogFull
+from ...runtime.log_setup import log_event
+from ...stores.base import REQUEST_SECONDS, StoreRolledBack
+from ...stores.operations import Get, KVTransaction
+from ...stores.postgresql.client import build_snapshot
+from ...stores.postgresql.session import StoreSession
+from ...stores.postgresql.sql import select_keys
+from ...stores.postgresql.url import PostgresURL
+from ...stores.snapshot import collect_access_set
+from ..incidents import (
     DECISION_LOG,
     advance_timeline,
     decode_timeline,
     promotion_incident,
     timeline_key,
 )
-from syncpoint.coordinator.log.shared import json_values
-from syncpoint.coordinator.log.shared.layout import Keyspace
-from syncpoint.coordinator.log.shared.opening import read_label
-from syncpoint.coordinator.log.shared.store import LogStore
-from syncpoint.coordinator.postgresql.client import build_snapshot
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.postgresql.session import StoreSession
-from syncpoint.coordinator.postgresql.statements import select_keys
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.stores.base import REQUEST_SECONDS, StoreRolledBack
-from syncpoint.coordinator.stores.operations import Get, KVTransaction
-from syncpoint.coordinator.stores.snapshot import collect_access_set
+from ..kv import metadata
+from ..kv.bootstrap import read_label
+from ..kv.keyspace import Keyspace
+from ..kv.store import LogStore
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -55,7 +55,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
         LogUnavailable: The server did not answer.
     """
     key = timeline_key(DECISION_LOG)
-    stored = (await json_values.remembered(store)).get(key)
+    stored = (await metadata.remembered(store)).get(key)
     known = decode_timeline(stored).number
     (label,) = await store.read_keys(store.layout.identity)
     if known == timeline or label is None:
@@ -79,7 +79,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
         promotion = promotion_incident(DECISION_LOG, evidence, time.time_ns() // 1_000_000)
     updated = advance_timeline(stored, timeline, promotion)
     with suppress(LogFull):  # a full log must still open
-        if await json_values.exchange(store, key, updated, stored) == updated and promotion:
+        if await metadata.exchange(store, key, updated, stored) == updated and promotion:
             log_event(
                 logger,
                 logging.WARNING,

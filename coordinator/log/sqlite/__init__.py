@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.log.sqlite.log import SQLiteLog
-from syncpoint.coordinator.log.sqlite.writer import Statistics
+from .log import SQLiteLog
+from .writer import Statistics
 
 __all__ = ["SQLiteLog", "Statistics"]

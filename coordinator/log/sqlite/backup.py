@@ -13,8 +13,10 @@ from pathlib import Path
 
 import apsw
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.sqlite.copying import (
+from ...errors import ConfigurationError, LogUnavailable
+from ...runtime.files import fsync_path
+from .file import BUSY_TIMEOUT_MS, close_without_checkpoint, damaged_log_error, translate_error
+from .file_copy import (
     AUXILIARY_SUFFIXES,
     LogFileSummary,
     PageCopyProgress,
@@ -25,13 +27,6 @@ from syncpoint.coordinator.log.sqlite.copying import (
     temporary_sibling,
     translate_write_errors,
 )
-from syncpoint.coordinator.log.sqlite.file import (
-    BUSY_TIMEOUT_MS,
-    close_without_checkpoint,
-    damaged_log_error,
-    translate_error,
-)
-from syncpoint.coordinator.runtime.files import fsync_path
 
 
 def back_up(path: Path, target: Path, *, force: bool, progress: PageCopyProgress) -> LogFileSummary:

@@ -15,14 +15,14 @@ from pathlib import Path
 
 import apsw
 
-from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.log.base import LogIdentity
-from syncpoint.coordinator.log.codec import pack_transaction, unpack_transaction
-from syncpoint.coordinator.log.lowered_horizon import METADATA_NAME
-from syncpoint.coordinator.log.sqlite import schema
-from syncpoint.coordinator.log.sqlite.mounts import network_file_system
-from syncpoint.coordinator.model import LogId, TransactionId, id_floor
-from syncpoint.coordinator.runtime.files import fsync_path
+from ...errors import ConfigurationError, one_line
+from ...model import LogId, TransactionId, id_floor
+from ...runtime.files import fsync_path
+from ..base import LogIdentity
+from ..codec import pack_transaction, unpack_transaction
+from ..lowered_horizon import METADATA_NAME
+from . import schema
+from .mounts import network_file_system
 
 BUSY_TIMEOUT_MS = 5_000
 MAX_PREPARED_STATEMENTS = 256

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.log.rows import EncodedProposal
-from syncpoint.coordinator.log.sqlite.batched_writes import BulkPlan
-from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from ...errors import LogFull, LogUnavailable
+from ..rows import EncodedProposal
+from .bulk import BulkPlan
+from .store import SQLiteStore
 
 WriterOperation = EncodedProposal | Callable[[SQLiteStore], object] | None
 """A proposal, a function of the store, or None to open the file."""

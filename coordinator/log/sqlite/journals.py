@@ -9,15 +9,11 @@ from collections.abc import Mapping, Sequence
 
 import apsw
 
-from syncpoint.coordinator.log.base import ClaimHeld
-from syncpoint.coordinator.log.codec import pack_transaction, unpack_transaction
-from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
-from syncpoint.coordinator.log.saga_register import (
-    out_of_sequence_error,
-    run_conflict_error,
-    undecided_start_error,
-)
-from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
+from ...model import RunId, SagaStart, TransactionId
+from ..base import ClaimHeld
+from ..codec import pack_transaction, unpack_transaction
+from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
+from ..journal_state import out_of_sequence_error, run_conflict_error, undecided_start_error
 
 _SELECT_RUNS = """
 SELECT run, id, definition, body, ended_ms,

@@ -4,6 +4,10 @@ A write is acknowledged after its transaction is fsynced (WAL mode, synchronous 
 requests share a transaction. SQLite keeps `-wal` and `-shm` files next to the log, and Syncpoint a
 `.lock` file. None may be deleted, copied or opened by another library while the log is open. See
 `writer` for the handling of full disks, I/O errors and corruption.
+
+Batching of one event loop's requests for the SQLite writer thread.
+
+One batch is in flight at a time. Requests that arrive meanwhile form the next one.
 """
 
 from __future__ import annotations
@@ -14,9 +18,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.errors import LogUnavailable, ProtocolError, TransactionError
-from syncpoint.coordinator.log.base import (
+from ...config import Settings
+from ...errors import LogUnavailable, ProtocolError, TransactionError
+from ...model import Claim, RunId, SagaStart, TransactionId, Verdict
+from ...participant import LogCheck
+from ..base import (
     CompletionMark,
     DecisionRecord,
     Incident,
@@ -33,20 +39,11 @@ from syncpoint.coordinator.log.base import (
     UndecodableRecord,
     Word,
 )
-from syncpoint.coordinator.log.codec import unpack_transaction
-from syncpoint.coordinator.log.journal import (
-    SagaPage,
-    SagaRun,
-    TombstoneFactory,
-    check_entry,
-    check_start,
-)
-from syncpoint.coordinator.log.lowered_horizon import (
-    adjust_reading,
-    predates_lowering,
-    result_from_reading,
-)
-from syncpoint.coordinator.log.rows import (
+from ..codec import unpack_transaction
+from ..group_commit import CommitDelay
+from ..journal import SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
+from ..lowered_horizon import adjust_reading, predates_lowering, result_from_reading
+from ..rows import (
     RecordRow,
     check_claim,
     decode_row,
@@ -54,20 +51,74 @@ from syncpoint.coordinator.log.rows import (
     pack_id,
     record_from_proposal,
 )
-from syncpoint.coordinator.log.sqlite import inspection
-from syncpoint.coordinator.log.sqlite.batched_writes import (
+from ..timing import LatencyObserver, timed
+from . import check as inspection
+from .bulk import (
     AppendOperation,
     CompareAndSetOperation,
     RecordAnswerOperation,
     StartSagaOperation,
+    plan_bulk_write,
 )
-from syncpoint.coordinator.log.sqlite.batcher import SQLiteBatcher
-from syncpoint.coordinator.log.sqlite.jobs import failed_future
-from syncpoint.coordinator.log.sqlite.store import SQLiteStore
-from syncpoint.coordinator.log.sqlite.writer import SQLiteWriter, Statistics
-from syncpoint.coordinator.log.timing import LatencyObserver, timed
-from syncpoint.coordinator.model import Claim, RunId, SagaStart, TransactionId, Verdict
-from syncpoint.coordinator.participant import LogCheck
+from .jobs import WriterBatch, WriterJob, WriterOperation, complete_job, failed_future
+from .store import SQLiteStore
+from .writer import SQLiteWriter, Statistics
+
+MAX_BATCH_SIZE = 1_000
+"""Maximum number of jobs in one SQLite transaction."""
+
+
+class SQLiteBatcher:
+    """Collector of requests into batches. Bound to the event loop on which it was created."""
+
+    def __init__(self, writer: SQLiteWriter) -> None:
+        self.writer = writer
+        self.loop = asyncio.get_running_loop()
+        self._waiting: list[WriterJob] = []
+        self._delay = CommitDelay()
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    def submit(
+        self,
+        operation: WriterOperation,
+        *,
+        writes: bool,
+        convert: Callable[[Any], Any] | None = None,
+    ) -> asyncio.Future[Any]:
+        """Queue an operation and return a future of its outcome, passed through `convert`.
+
+        Cancelling the future does not cancel the operation. The queue is FIFO, so a read sees all
+        earlier writes.
+        """
+        error = self.writer.unavailable_error()
+        if error is not None:
+            return failed_future(error)
+        future: asyncio.Future[Any] = self.loop.create_future()
+        self._waiting.append(WriterJob(future, operation, writes, convert))
+        if self._idle.is_set():
+            self._idle.clear()
+            self._delay.wait(self._send_batch)
+        return future
+
+    async def wait_idle(self) -> None:
+        """Wait until every submitted operation has completed."""
+        await self._idle.wait()
+
+    def _send_batch(self) -> None:
+        jobs, self._waiting = self._waiting[:MAX_BATCH_SIZE], self._waiting[MAX_BATCH_SIZE:]
+        self._delay.siblings = len(jobs) - 1
+        rows = plan_bulk_write([job.operation for job in jobs])
+        self.writer.submit(WriterBatch(self.loop, jobs, rows, self._on_batch_done))
+
+    def _on_batch_done(self, batch: WriterBatch, outcomes: Sequence[object]) -> None:
+        for job, outcome in zip(batch.jobs, outcomes, strict=True):
+            complete_job(job, outcome)
+        if self._waiting:
+            self._delay.wait(self._send_batch)
+        else:
+            self._idle.set()
+
 
 _Result = TypeVar("_Result")
 

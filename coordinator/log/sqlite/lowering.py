@@ -9,15 +9,11 @@ from pathlib import Path
 
 import apsw
 
-from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.lowered_horizon import METADATA_NAME
-from syncpoint.coordinator.log.sqlite import file
-from syncpoint.coordinator.log.sqlite.copying import (
-    hold_file_lock,
-    read_summary,
-    translate_write_errors,
-)
-from syncpoint.coordinator.model import id_floor
+from ...model import id_floor
+from ..codec import pack_transaction
+from ..lowered_horizon import METADATA_NAME
+from . import file
+from .file_copy import hold_file_lock, read_summary, translate_write_errors
 
 
 def lower_horizon(path: Path) -> bool:

@@ -19,9 +19,18 @@ from urllib.parse import quote
 import apsw
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.sqlite.copying import (
+from ...errors import ConfigurationError, one_line
+from ...model import LogId, id_floor
+from ...runtime.files import fsync_path
+from ..codec import pack_transaction
+from .file import (
+    check_location,
+    close_without_checkpoint,
+    is_fatal,
+    translate_error,
+    unusable_log_error,
+)
+from .file_copy import (
     AUXILIARY_SUFFIXES,
     LogFileSummary,
     PageCopyProgress,
@@ -34,15 +43,6 @@ from syncpoint.coordinator.log.sqlite.copying import (
     temporary_sibling,
     translate_write_errors,
 )
-from syncpoint.coordinator.log.sqlite.file import (
-    check_location,
-    close_without_checkpoint,
-    is_fatal,
-    translate_error,
-    unusable_log_error,
-)
-from syncpoint.coordinator.model import LogId, id_floor
-from syncpoint.coordinator.runtime.files import fsync_path
 
 
 class RestoreResult(msgspec.Struct, frozen=True):

@@ -11,32 +11,8 @@ from collections.abc import Sequence
 
 import apsw
 
-from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.log import codec
-from syncpoint.coordinator.log.base import (
-    PERMANENT_TIMEOUT_MS,
-    BelowHorizon,
-    ClaimHeld,
-    CompletionMark,
-    Incident,
-    KeyAttempt,
-    KeyState,
-    LockNotHeld,
-    RegisteredResource,
-    Word,
-)
-from syncpoint.coordinator.log.codec import (
-    BRANCH_BYTES,
-    pack_branches,
-    pack_transaction,
-    unpack_transaction,
-)
-from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE
-from syncpoint.coordinator.log.register import identity_conflict_error
-from syncpoint.coordinator.log.rows import AWAITED, EncodedProposal, RecordRow, is_finished
-from syncpoint.coordinator.log.sqlite.batched_writes import BulkWriter
-from syncpoint.coordinator.log.sqlite.journals import SQLiteJournals
-from syncpoint.coordinator.model import (
+from ...errors import ProtocolError
+from ...model import (
     LOCKS,
     BranchId,
     BranchOutcomeKind,
@@ -48,6 +24,25 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from .. import codec
+from ..base import (
+    PERMANENT_TIMEOUT_MS,
+    BelowHorizon,
+    ClaimHeld,
+    CompletionMark,
+    Incident,
+    KeyAttempt,
+    KeyState,
+    LockNotHeld,
+    RegisteredResource,
+    Word,
+)
+from ..codec import BRANCH_BYTES, pack_branches, pack_transaction, unpack_transaction
+from ..journal import STEP_CLAIM_SPACE
+from ..rows import AWAITED, EncodedProposal, RecordRow, is_finished
+from ..state import identity_conflict_error
+from .bulk import BulkWriter
+from .journals import SQLiteJournals
 
 LATER_FORMAT = bytes([codec.FORMAT_VERSION + 1])
 """Lower bound of the first byte of records written in a newer format."""

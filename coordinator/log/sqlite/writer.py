@@ -26,11 +26,13 @@ from typing import Any
 import apsw
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
-from syncpoint.coordinator.log.base import LogIdentity
-from syncpoint.coordinator.log.rows import EncodedProposal
-from syncpoint.coordinator.log.sqlite import file, schema
-from syncpoint.coordinator.log.sqlite.jobs import (
+from ...errors import ConfigurationError, LogUnavailable, TransactionError
+from ...runtime.log_setup import log_event
+from ..base import LogIdentity
+from ..rows import EncodedProposal
+from . import file, schema
+from .file_lock import FileLock, MovedFileDetector
+from .jobs import (
     JobFailure,
     WriterBatch,
     WriterJob,
@@ -38,10 +40,8 @@ from syncpoint.coordinator.log.sqlite.jobs import (
     disk_full_failure,
     unavailable_failure,
 )
-from syncpoint.coordinator.log.sqlite.lock import FileLock, MovedFileDetector
-from syncpoint.coordinator.log.sqlite.mounts import unknown_file_system
-from syncpoint.coordinator.log.sqlite.store import SQLiteStore
-from syncpoint.coordinator.runtime.logs import log_event
+from .mounts import unknown_file_system
+from .store import SQLiteStore
 
 logger = logging.getLogger("syncpoint.log")
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from starlette.datastructures import Headers
 from starlette.types import Message, Receive, Scope
 
-from syncpoint.coordinator.server.problems import HTTPProblem
+from ..errors import HTTPProblem
 
 MAX_HEADER_BYTES = 32_768
 MAX_BODY_BYTES = 1_048_576

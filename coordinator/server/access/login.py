@@ -10,10 +10,11 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute
 
-from syncpoint.coordinator.runtime.logs import log_event
-from syncpoint.coordinator.server.access.entrance import Authenticator
-from syncpoint.coordinator.server.access.forgery import read_form
-from syncpoint.coordinator.server.access.pages import (
+from ...runtime.log_setup import log_event
+from ..errors import HTTPProblem
+from .authenticator import Authenticator
+from .csrf import read_form
+from .pages import (
     STYLESHEET_PATH,
     get_root_path,
     render_page,
@@ -21,11 +22,10 @@ from syncpoint.coordinator.server.access.pages import (
     render_stylesheet,
     safe_local_path,
 )
-from syncpoint.coordinator.server.access.routes import route
-from syncpoint.coordinator.server.access.sessions import MAX_SESSION_SECONDS
-from syncpoint.coordinator.server.access.tokens import AccessToken
-from syncpoint.coordinator.server.principal import Role
-from syncpoint.coordinator.server.problems import HTTPProblem
+from .principal import Role
+from .routes import route
+from .sessions import MAX_SESSION_SECONDS
+from .tokens import AccessToken
 
 logger = logging.getLogger("syncpoint.server")
 

@@ -9,9 +9,9 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.types import Scope
 
-from syncpoint.coordinator.server.access.forgery import get_csrf_token
-from syncpoint.coordinator.server.problems import HTTPProblem
-from syncpoint.coordinator.texts import escape_text
+from ...sanitize import escape_text
+from ..errors import HTTPProblem
+from .csrf import get_csrf_token
 
 STYLESHEET_PATH = "/login.css"
 

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from starlette.datastructures import Headers
 
-from syncpoint.coordinator.config import parse_proxy_networks
+from ...config import parse_proxy_networks
 
 FORWARDING_HEADERS = ("x-forwarded-for", "forwarded")
 _FOR = re.compile(r'(?:^|;)\s*for\s*=\s*("[^"]*"|[^;\s]*)', re.IGNORECASE)

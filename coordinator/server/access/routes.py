@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from syncpoint.coordinator.server.access.forgery import check_csrf_token
-from syncpoint.coordinator.server.principal import Principal, Role
-from syncpoint.coordinator.server.problems import HTTPProblem
+from ..errors import HTTPProblem
+from .csrf import check_csrf_token
+from .principal import Principal, Role
 
 LRA_PATH = "/lra-coordinator"
 """Path of the LRA coordinator. Clients depend on this exact name."""

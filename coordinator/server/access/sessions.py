@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 from itsdangerous import BadSignature, URLSafeTimedSerializer
 
-from syncpoint.coordinator.runtime.files import exclusive_file_lock, fsync_path
-from syncpoint.coordinator.server.access.tokens import AccessToken, TokenStore
-from syncpoint.coordinator.server.problems import HTTPProblem
+from ...runtime.files import exclusive_file_lock, fsync_path
+from ..errors import HTTPProblem
+from .tokens import AccessToken, TokenStore
 
 MAX_SESSION_SECONDS = 12 * 3600
 """Maximum lifetime of a session."""

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import exclusive_file_lock, replace_file
-from syncpoint.coordinator.server.principal import Role
+from ...errors import ConfigurationError
+from ...runtime.files import exclusive_file_lock, replace_file
+from .principal import Role
 
 TOKEN_PATTERN = re.compile(r"syncpoint_([0-9a-f]{12})_([0-9a-f]{64})")
 NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")

@@ -19,21 +19,16 @@ from typing import Any
 import psycopg
 import pytest
 
-from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.bench import cases, run
-from syncpoint.coordinator.commands.bench.handwritten import (
+from syncpoint._bench import cases, runner
+from syncpoint._bench.log.child import MeasurementRequest, measure_in_child
+from syncpoint._bench.transfers.baselines import (
     BestEffortBaseline,
     SingleDatabaseBaseline,
     TwoPhaseBaseline,
 )
-from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest, measure_in_child
-from syncpoint.coordinator.commands.bench.syncpoint import SyncpointCase
-from syncpoint.coordinator.commands.bench.workload import (
-    UPDATE_BALANCE,
-    BenchCase,
-    BenchDatabases,
-    measure,
-)
+from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, BenchDatabases, measure
+from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.maven import narayana_made
@@ -59,7 +54,7 @@ def bench(*arguments: str) -> int:
 @pytest.fixture
 def on_servers_of_tests(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers that run already, to save the seconds that it takes to start some."""
-    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
 
 
 def test_json_has_an_object_a_line_for_every_case_of_every_part(
@@ -225,7 +220,7 @@ def test_ctrl_c_tells_what_was_measured_until_then(
         stack.callback(stopped.append, "the servers")
         return databases
 
-    monkeypatch.setattr(run, "_start_databases", servers)
+    monkeypatch.setattr(runner, "_start_databases", servers)
     opened = itertools.count(1).__next__
     monkeypatch.setitem(cases.CASES, "one-database", lambda: Interrupting(opened))
     only = ("--only", "one-database,best-effort", "--clients", "2", "--rounds", "3")

@@ -12,9 +12,9 @@ import pytest
 from uuid_utils import uuid7
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.commands.bench.counting import LogUsage, LogUsageCounter
-from syncpoint.coordinator.commands.bench.old_log import CHUNKS, prefill_log
-from syncpoint.coordinator.commands.bench.records import CommitFactory
+from syncpoint._bench.log.prefill import CHUNKS, prefill_log
+from syncpoint._bench.log.records import CommitFactory
+from syncpoint._bench.usage import LogUsage, LogUsageCounter
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,

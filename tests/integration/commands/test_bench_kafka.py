@@ -14,16 +14,13 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaProducer
 
+from syncpoint._bench import runner as run
+from syncpoint._bench.kafka import cases, verification
+from syncpoint._bench.kafka.benchmark import KafkaBenchmark
+from syncpoint._bench.kafka.cases import KAFKA_CASES, BenchTopic, DualWriteBaseline
+from syncpoint._bench.kafka.verification import check_records
+from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.bench import kafka_cases, run, topic_check
-from syncpoint.coordinator.commands.bench.kafka_cases import (
-    KAFKA_CASES,
-    BenchTopic,
-    DualWriteBaseline,
-)
-from syncpoint.coordinator.commands.bench.kafka_part import KafkaBenchmark
-from syncpoint.coordinator.commands.bench.topic_check import check_records
-from syncpoint.coordinator.commands.bench.workload import BenchDatabases
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -164,7 +161,7 @@ async def _leave_open(topic: BenchTopic) -> Any:
 def test_a_transaction_that_stays_open_is_found(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic_check, "READ_TIMEOUT", 1.5)
+    monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)
     place = BenchTopic(broker.bootstrap_servers, topic)
     with asyncio.Runner() as runner:
         producer = runner.run(_leave_open(place))
@@ -179,11 +176,11 @@ def test_an_outbox_that_nobody_empties_is_found(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    class Idle(kafka_cases.Relay):
+    class Idle(cases.Relay):
         async def once(self) -> int:
             return 0
 
-    monkeypatch.setattr(kafka_cases, "PUBLISH_TIMEOUT", 0.2)
-    monkeypatch.setattr(kafka_cases, "Relay", Idle)
+    monkeypatch.setattr(cases, "PUBLISH_TIMEOUT", 0.2)
+    monkeypatch.setattr(cases, "Relay", Idle)
     assert bench("--only", "kafka-outbox", "--clients", "1") != 0
     assert "the relay has published 0 of" in capsys.readouterr().err

@@ -8,9 +8,10 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from syncpoint._bench import runner
+from syncpoint._bench.transfers import narayana
+from syncpoint._bench.workload import BenchDatabases, reset_databases
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.bench import narayana, run
-from syncpoint.coordinator.commands.bench.workload import BenchDatabases, reset_databases
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.maven import narayana_made
 
@@ -31,7 +32,7 @@ def databases(
         tuple(server.create_database(name) for server, name in zip(servers, names, strict=True)),
         tuple(server.process_id or 0 for server in servers),
     )
-    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: found)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: found)
     return found
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.commands.bench import bars, growth
-from syncpoint.coordinator.commands.bench.cases import (
+from syncpoint._bench import report
+from syncpoint._bench.cases import (
     CASES,
     UNBOUNDED,
     baseline_candidates,
@@ -17,18 +17,13 @@ from syncpoint.coordinator.commands.bench.cases import (
     select_kafka_cases,
     select_transfer_cases,
 )
-from syncpoint.coordinator.commands.bench.kafka_cases import KAFKA_CASES
-from syncpoint.coordinator.commands.bench.one_process import MeasurementRequest
-from syncpoint.coordinator.commands.bench.results import (
-    BenchResult,
-    find_fastest,
-    p50_ratio,
-    summarise,
-    throughput_ratio,
-)
-from syncpoint.coordinator.commands.bench.tables import print_results
-from syncpoint.coordinator.commands.bench.transfers import TransferBenchmark
-from syncpoint.coordinator.commands.bench.workload import BenchDatabases, Measurement
+from syncpoint._bench.kafka.cases import KAFKA_CASES
+from syncpoint._bench.log import growth
+from syncpoint._bench.log.child import MeasurementRequest
+from syncpoint._bench.report import print_results
+from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarise, throughput_ratio
+from syncpoint._bench.transfers.benchmark import TransferBenchmark
+from syncpoint._bench.workload import BenchDatabases, Measurement
 
 
 def rounds(*rates: float, p50_ms: float = 1.0) -> list[Measurement]:
@@ -139,7 +134,7 @@ WORSE = [
 
 
 def met(results: Sequence[BenchResult]) -> list[bool]:
-    return [bar.met for bar in bars.evaluate_targets(results)]
+    return [bar.met for bar in report.evaluate_targets(results)]
 
 
 def test_every_bar_is_met_at_its_limit_and_only_what_was_measured_is_told() -> None:

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from syncpoint._bench import runner
+from syncpoint._bench.sagas import benchmark
+from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.bench import run, saga_part
-from syncpoint.coordinator.commands.bench.workload import BenchDatabases
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 OURS = ["saga-plain", "saga-plain-old", "saga-barrier", "saga-transactional"]
@@ -23,8 +24,8 @@ def databases(postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) 
     found = BenchDatabases(
         (postgres_server.start().create_database(f"bench_{secrets.token_hex(4)}"),)
     )
-    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: found)
-    monkeypatch.setattr(saga_part, "FINISHED_SAGAS", 50)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: found)
+    monkeypatch.setattr(benchmark, "FINISHED_SAGAS", 50)
 
 
 def bench(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str, Any]]:
@@ -57,7 +58,7 @@ def test_dbos_is_measured_where_it_is_installed(
 def test_without_dbos_a_line_says_how_to_install_it(
     databases: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saga_part, "find_spec", lambda name: None)
+    monkeypatch.setattr(benchmark, "find_spec", lambda name: None)
     arguments = ["--rounds", "1", "--seconds", "0.05", "--clients", "1"]
     assert main(["bench", *arguments, "--only", "saga-by-hand,saga-dbos"]) == 0
     told = capsys.readouterr()

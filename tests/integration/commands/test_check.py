@@ -12,9 +12,9 @@ from typing import Any
 import psycopg
 import pytest
 
+from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
+from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at, stopped_at
-from syncpoint.coordinator.commands.demo.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
+from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at
-from syncpoint.coordinator.commands.demo.transfer import BETWEEN_COMMITS
 from tests.support.stage import DatabaseStage, service
 
 

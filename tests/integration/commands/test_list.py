@@ -12,9 +12,9 @@ import psycopg
 import pytest
 from psycopg import sql
 
+from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
+from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at, stopped_at
-from syncpoint.coordinator.commands.demo.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import BranchId, Xid, id_floor

@@ -10,9 +10,9 @@ import pytest
 
 from syncpoint import Coordinator, LockLost, TransactionAborted
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.server.acting import ActionRequest
-from syncpoint.coordinator.server.locks import free_lock, list_locks, show_lock
-from syncpoint.coordinator.server.problems import HTTPProblem
+from syncpoint.coordinator.server.api.locks import free_lock, list_locks, show_lock
+from syncpoint.coordinator.server.api.transactions import ActionRequest
+from syncpoint.coordinator.server.errors import HTTPProblem
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.lra.codec import build_start_record
-from syncpoint.participants.postgres.programs import find_binaries
+from syncpoint.coordinator.lra.journal import build_start_record
+from syncpoint.participants.postgres.binaries import find_binaries
 from syncpoint.postgres import PostgreSQL
 from tests.support.paxos import new_log as new_paxos_log
 from tests.support.postgres import new_database, query

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from syncpoint import Status, TransactionAborted
+from syncpoint._demo.apps.transfer import MOVE
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.transfer import MOVE
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Word
 from syncpoint.postgres import PostgreSQL

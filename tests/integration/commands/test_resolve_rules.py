@@ -12,8 +12,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from syncpoint.coordinator.commands import forget, resolve
-from syncpoint.coordinator.commands.words import operator_name
+from syncpoint.coordinator.admin import resolve as resolving
+from syncpoint.coordinator.admin.resolve import parse_order
+from syncpoint.coordinator.cli.commands import forget, resolve
+from syncpoint.coordinator.cli.identity import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import TransactionError
@@ -32,8 +34,6 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from syncpoint.coordinator.operating import resolving
-from syncpoint.coordinator.operating.resolving import parse_order
 from tests.support.told import Records
 from tests.unit.scripted import Scripted
 

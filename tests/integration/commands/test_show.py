@@ -13,9 +13,9 @@ import psycopg
 import pytest
 from psycopg import sql
 
+from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS, MOVE
+from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at, stopped_at
-from syncpoint.coordinator.commands.demo.transfer import BEFORE_DECISION, BETWEEN_COMMITS, MOVE
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL

@@ -7,6 +7,17 @@ from typing import Any
 import msgspec
 import pytest
 
+from syncpoint.coordinator.admin.next_action import (
+    NextActor,
+    NextTransactionAction,
+    predict_next_action,
+)
+from syncpoint.coordinator.admin.snapshot import (
+    BranchView,
+    ClusterSnapshot,
+    TransactionView,
+    TransactionViewState,
+)
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import DecisionRecord, Incident, Word
@@ -23,17 +34,6 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
     id_floor,
-)
-from syncpoint.coordinator.operating.next_step import (
-    NextActor,
-    NextTransactionAction,
-    predict_next_action,
-)
-from syncpoint.coordinator.operating.picture import (
-    BranchView,
-    ClusterSnapshot,
-    TransactionView,
-    TransactionViewState,
 )
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")

@@ -15,13 +15,13 @@ import trustme
 from syncpoint import Coordinator
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_program import CURRENT, OLD
+from syncpoint.coordinator.embedded.etcd_binary import CURRENT, OLD
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd import member
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.etcd.status import SURPLUS_SLACK
 from syncpoint.coordinator.log.etcd import EtcdLog, compaction
 from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.stores.etcd import endpoint
+from syncpoint.coordinator.stores.etcd.status import SURPLUS_SLACK
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
@@ -138,11 +138,11 @@ class TestUsers:
     async def test_a_login_that_takes_longer_than_a_request_is_not_begun_again(
         self, guarded: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(member, "_CONNECT_SECONDS", 60.0)
-        authenticate = member.EtcdEndpoint._authenticate
+        monkeypatch.setattr(endpoint, "_CONNECT_SECONDS", 60.0)
+        authenticate = endpoint.EtcdEndpoint._authenticate
         begun, may_end = asyncio.Semaphore(0), asyncio.Event()
 
-        async def slowly(self: member.EtcdEndpoint, *given: Any) -> str:
+        async def slowly(self: endpoint.EtcdEndpoint, *given: Any) -> str:
             begun.release()
             await may_end.wait()
             return await authenticate(self, *given)
@@ -150,7 +150,7 @@ class TestUsers:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             (only,) = client._members
             only.close()
-            monkeypatch.setattr(member.EtcdEndpoint, "_authenticate", slowly)
+            monkeypatch.setattr(endpoint.EtcdEndpoint, "_authenticate", slowly)
             while begun.locked():
                 with pytest.raises(LogUnavailable, match="no connection in time"):
                     await client.get(Get(b"shop/a"), seconds=0.2)
@@ -186,7 +186,7 @@ APP = "app:p%40ss%2Fword"
 
 def hide_status(monkeypatch: pytest.MonkeyPatch) -> None:
     """Some versions tell their status to root alone, as these do with the hash of all keys."""
-    monkeypatch.setattr(member, "_STATUS", b"/etcdserverpb.Maintenance/Hash")
+    monkeypatch.setattr(endpoint, "_STATUS", b"/etcdserverpb.Maintenance/Hash")
 
 
 @pytest.fixture
@@ -245,7 +245,7 @@ class TestWithoutRoot:
         async def none(*_: object, **__: object) -> None:
             return None
 
-        monkeypatch.setattr(member, "read_metrics", none)
+        monkeypatch.setattr(endpoint, "read_metrics", none)
         url = as_user(guarded, APP, "shop/hidden")
         for _ in range(2):  # made, and recognised
             log = EtcdLog(EtcdURL.parse(url))

@@ -10,15 +10,15 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull
-from syncpoint.coordinator.etcd import client
-from syncpoint.coordinator.etcd.place import EtcdURL
-from syncpoint.coordinator.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.log.base import Incident, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog, versions
-from syncpoint.coordinator.log.etcd.inspection import check_version
-from syncpoint.coordinator.log.shared.layout import Keyspace
+from syncpoint.coordinator.log.etcd.check import check_version
+from syncpoint.coordinator.log.kv.keyspace import Keyspace
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.stores.etcd import client
+from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import Place
 from tests.support.etcd import connected, new_prefix, running

@@ -8,7 +8,7 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,

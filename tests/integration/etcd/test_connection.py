@@ -14,8 +14,8 @@ from h2.events import DataReceived, RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.etcd.connection import GrpcConnection
-from syncpoint.coordinator.etcd.refusals import EtcdError, EtcdErrorKind
+from syncpoint.coordinator.stores.etcd.errors import EtcdError, EtcdErrorKind
+from syncpoint.coordinator.stores.etcd.grpc import GrpcConnection
 
 METHOD = b"/etcdserverpb.KV/Txn"
 

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from syncpoint.coordinator.embedded import etcd, server
+from syncpoint.coordinator.embedded import etcd, process
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
@@ -59,7 +59,7 @@ class TestFailures:
             taken = [somebody.getsockname()[1]]
 
             def ports(count: int) -> list[int]:
-                found = server.free_ports(count)
+                found = process.free_ports(count)
                 return [*found[1:], taken.pop()] if taken else found
 
             monkeypatch.setattr(etcd, "free_ports", ports)

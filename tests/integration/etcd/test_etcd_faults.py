@@ -13,9 +13,9 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.etcd import connection
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.pages import read_alarm
+from syncpoint.coordinator.stores.etcd import grpc
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.http import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.etcd import administer, connected, new_prefix, refusal_to_open
 from tests.support.proxy import Fault, Proxy, is_probed
@@ -168,7 +168,7 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
     async with Proxy(etcd[0].port) as proxy, connected(through(proxy)) as client:
         assert is_probed(client._members[0]._connection)
         proxy.forget_links()
-        monkeypatch.setattr(connection, "MAX_IDLE_SECONDS", 0.0)
+        monkeypatch.setattr(grpc, "MAX_IDLE_SECONDS", 0.0)
         await client.perform_once(write(client, "after a while"))
 
 

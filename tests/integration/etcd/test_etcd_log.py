@@ -13,7 +13,6 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     KeyState,
@@ -22,13 +21,13 @@ from syncpoint.coordinator.log.base import (
     RecordUnreadable,
     UndecodableRecord,
 )
-from syncpoint.coordinator.log.commit_delay import CommitDelay
 from syncpoint.coordinator.log.etcd import EtcdLog, compaction
+from syncpoint.coordinator.log.group_commit import CommitDelay
+from syncpoint.coordinator.log.kv import claims, proposals
+from syncpoint.coordinator.log.kv.keyspace import Keyspace
+from syncpoint.coordinator.log.kv.store import LogStore
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.register import LogState
-from syncpoint.coordinator.log.shared import claims, proposing
-from syncpoint.coordinator.log.shared.layout import Keyspace
-from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -38,6 +37,7 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,
@@ -83,7 +83,7 @@ async def put(url: str, key: bytes, value: bytes) -> None:
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever proposes is told after the first attempt that a log does not answer."""
-    monkeypatch.setattr(proposing, "REQUEST_SECONDS", 0.1)
+    monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
 
 
 # Lost answers.

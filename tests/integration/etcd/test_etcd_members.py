@@ -15,7 +15,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
-from syncpoint.coordinator.members.shared import MIN_FAILURE_TIMEOUT
+from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import Get
 from tests.support.etcd import connected, new_prefix
@@ -26,7 +26,7 @@ FIRST = Heartbeat(clock_ms=1_000, count=1)
 JOIN = """
 import asyncio, os, sys
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.etcd.place import EtcdURL
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.log import open_log
 

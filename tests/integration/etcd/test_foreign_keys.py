@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
+from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import PAGE_SIZE, Incident, Proposal, RecordPage
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.journal import SagaPage
-from syncpoint.coordinator.log.shared.layout import Keyspace
+from syncpoint.coordinator.log.kv.keyspace import Keyspace
 from syncpoint.coordinator.model import ABORT
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import Place
 from tests.support.etcd import connected, new_prefix

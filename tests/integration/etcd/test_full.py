@@ -10,14 +10,14 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_program import OLD
+from syncpoint.coordinator.embedded.etcd_binary import OLD
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import Log, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.shared import saga_ids
-from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.log.kv import tombstones
+from syncpoint.coordinator.log.kv.store import LogStore
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
 from tests.conformance.journal_suite import ended, opened
@@ -117,7 +117,7 @@ async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd)
 async def test_the_first_ids_of_sagas_go_where_there_are_too_many(
     small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saga_ids, "MAX_TOMBSTONES", 2)
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 2)
     place = Place(lambda: EtcdLog(EtcdURL.parse(small.url(new_prefix()))))
     log = await opened(place)
     for number in range(5):

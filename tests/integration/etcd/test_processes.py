@@ -12,9 +12,9 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.etcd import connected, new_prefix
 

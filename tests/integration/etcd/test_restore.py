@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
-from syncpoint.coordinator.embedded.etcd_program import OLD, find_etcdctl
+from syncpoint.coordinator.embedded.etcd_binary import OLD, find_etcdctl
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.etcd import status
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.shared import proposing
+from syncpoint.coordinator.log.kv import proposals
 from syncpoint.coordinator.model import ABORT
+from syncpoint.coordinator.stores.etcd import status
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.conformance.log_suite import Place, stands
 from tests.support.etcd import connected
@@ -72,7 +72,7 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With `careless` only the cluster's id is looked at, and the test has to notice it."""
-    monkeypatch.setattr(proposing, "REQUEST_SECONDS", 0.1)
+    monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
     if careless:
         monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
     log = await place.open()

@@ -14,8 +14,6 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.etcd.client import EtcdStore
-from syncpoint.coordinator.etcd.place import EtcdURL
 from syncpoint.coordinator.log.base import (
     CompletionMark,
     DecisionRecord,
@@ -26,10 +24,11 @@ from syncpoint.coordinator.log.base import (
     RegisteredResource,
     Word,
 )
-from syncpoint.coordinator.log.etcd import EtcdLog, opening
+from syncpoint.coordinator.log.etcd import EtcdLog
+from syncpoint.coordinator.log.etcd import cluster as opening
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.log.shared.layout import Keyspace
-from syncpoint.coordinator.log.shared.opening import LogLabel
+from syncpoint.coordinator.log.kv.bootstrap import LogLabel
+from syncpoint.coordinator.log.kv.keyspace import Keyspace
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -43,6 +42,8 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.stores.etcd.client import EtcdStore
+from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import KEY, MEMBER, stands
 from tests.support.etcd import connected, new_prefix

@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from syncpoint.coordinator.participant import Finding
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaCluster
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
-from syncpoint.participants.kafka.messages import KafkaRequest
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from tests.support.kafka_forms import ALTER_CONFIGS, CREATE_ACLS, WRITE_MARKERS
 
 _KINDS = {"topics": 2, "brokers": 4}
@@ -74,7 +74,7 @@ async def _abort(cluster: KafkaCluster, servers: str, arguments: list[str]) -> N
     assert given.bootstrap_server == servers
     place = {given.topic: [given.partition]}
     leader = (await cluster.topic(given.topic)).leaders[given.partition]
-    answer = await cluster.request(leader, messages.describe_producers(place))
+    answer = await cluster.request(leader, requests.describe_producers(place))
     ((_, ((_, _, _, producers),)),) = answer.topics
     ((producer, epoch, coordinator_epoch),) = (
         (each[0], each[1], each[4]) for each in producers if each[5] == given.start_offset

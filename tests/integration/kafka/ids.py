@@ -18,22 +18,22 @@ import pytest
 from syncpoint.coordinator.engine.engine import generate_member_id
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId, LogId, TransactionId, Xid, id_floor
-from syncpoint.participants.kafka import messages, private
-from syncpoint.participants.kafka.cluster import (
+from syncpoint.participants.kafka.client import aiokafka_compat, requests
+from syncpoint.participants.kafka.client.cluster import (
     KafkaCluster,
     KafkaUnavailable,
     ProducerIdAndEpoch,
     TransactionDescription,
 )
+from syncpoint.participants.kafka.client.requests import KafkaErrorCode
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Broker, Brokers
-from syncpoint.participants.kafka.finishing import (
+from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchCompleter,
     KafkaBranchToken,
     WrittenRange,
 )
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
-from syncpoint.participants.kafka.messages import KafkaErrorCode
-from syncpoint.participants.kafka.replies import FENCE_TIMEOUT_MS
+from syncpoint.participants.kafka.twophase.responses import FENCE_TIMEOUT_MS
 from tests.support.pausing import stands_still
 
 NAME = "events"
@@ -139,11 +139,11 @@ class Place:
 
     async def add(self, xid: Xid, producer: ProducerIdAndEpoch, partition: int = 0) -> int:
         """The code of AddPartitionsToTxn."""
-        request = messages.add_partitions(
+        request = requests.add_partitions(
             str(xid), producer.producer_id, producer.epoch, {self.topic: [partition]}
         )
         answer = await self.cluster.request_coordinator(str(xid), request)
-        return messages.error_codes(answer)[0]
+        return requests.error_codes(answer)[0]
 
     async def write(
         self,
@@ -154,7 +154,7 @@ class Place:
         partition: int = 0,
     ) -> int:
         """Produce one batch; the offset of its first record."""
-        builder = private.DefaultRecordBatchBuilder(
+        builder = aiokafka_compat.DefaultRecordBatchBuilder(
             2, 0, 1, producer.producer_id, producer.epoch, sequence, 1 << 20
         )
         for number, value in enumerate(values):
@@ -165,7 +165,7 @@ class Place:
                 await self.cluster.get_partitions(self.topic)
                 leader = self.cluster.leader(self.topic, partition)
                 assert leader is not None
-                answer = await self.cluster.request(leader, messages.produce(str(xid), batch, 5000))
+                answer = await self.cluster.request(leader, requests.produce(str(xid), batch, 5000))
                 ((_, ((_, code, offset, *_),)),) = answer.topics
                 if code != KafkaErrorCode.NOT_LEADER_OR_FOLLOWER:  # as of a topic that is quite new
                     break
@@ -178,9 +178,9 @@ class Place:
         """The code of EndTxn with the pair that the branch saved."""
         who = str(branch.xid), *pair_of(branch), commit
         if version == 0:
-            request = messages.end_transaction(*who[:3], commit=commit)
+            request = requests.end_transaction(*who[:3], commit=commit)
         else:
-            request = messages.end_transaction_v5(*who[:3], commit=commit)
+            request = requests.end_transaction_v5(*who[:3], commit=commit)
         code: int = (await self.cluster.request_coordinator(str(branch.xid), request)).error_code
         return code
 

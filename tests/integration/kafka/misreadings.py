@@ -8,17 +8,18 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome
-from syncpoint.participants.kafka import messages, replies
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
-from syncpoint.participants.kafka.replies import (
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.twophase import responses
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.twophase.responses import (
     EndTxnResult,
     KafkaTransactionStatus,
     ProducerIdAndEpoch,
     TransactionDescription,
 )
 
-READ_END = "syncpoint.participants.kafka.finishing.classify_end_txn"
-READ_STATE = "syncpoint.participants.kafka.finishing.transaction_status"
+READ_END = "syncpoint.participants.kafka.twophase.completion.classify_end_txn"
+READ_STATE = "syncpoint.participants.kafka.twophase.completion.transaction_status"
 
 
 class Misreading(msgspec.Struct, frozen=True):
@@ -30,7 +31,7 @@ class Misreading(msgspec.Struct, frozen=True):
 
 
 def _end_as(meaning: EndTxnResult, code: int) -> Callable[[int], EndTxnResult]:
-    return lambda found: meaning if found == code else replies.classify_end_txn(found)
+    return lambda found: meaning if found == code else responses.classify_end_txn(found)
 
 
 def _state_as(
@@ -40,7 +41,7 @@ def _state_as(
         described: TransactionDescription | None, saved: ProducerIdAndEpoch | None
     ) -> KafkaTransactionStatus:
         found = None if described is None else described.state
-        return fate if found in states else replies.transaction_status(described, saved)
+        return fate if found in states else responses.transaction_status(described, saved)
 
     return read
 
@@ -50,7 +51,7 @@ def _epoch_ignored(
 ) -> KafkaTransactionStatus:
     if described is not None and saved is not None:
         saved = ProducerIdAndEpoch(saved.producer_id, described.producer.epoch)
-    return replies.transaction_status(described, saved)
+    return responses.transaction_status(described, saved)
 
 
 def _producer_id_ignored(
@@ -58,7 +59,7 @@ def _producer_id_ignored(
 ) -> KafkaTransactionStatus:
     if described is not None and saved is not None:
         saved = ProducerIdAndEpoch(described.producer.producer_id, saved.epoch)
-    return replies.transaction_status(described, saved)
+    return responses.transaction_status(described, saved)
 
 
 _commit, _roll_back = KafkaBranchCompleter.commit, KafkaBranchCompleter.rollback
@@ -75,7 +76,7 @@ async def _begun_before_commit(
 async def _aborted_without_a_fence(self: KafkaBranchCompleter, branch: Branch) -> BranchOutcome:
     token = KafkaBranchToken.decode(branch.token)
     assert token is not None
-    request = messages.end_transaction(
+    request = requests.end_transaction(
         str(branch.xid), token.producer_id, token.epoch, commit=False
     )
     await self._cluster.request_coordinator(str(branch.xid), request)
@@ -147,22 +148,22 @@ MISREADINGS = {
         READ_STATE, _producer_id_ignored, ("another producer's commit", "commit")
     ),
     "InitProducerId on a branch that may commit": Misreading(
-        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter.commit",
+        "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.commit",
         _begun_before_commit,
         ("open", "commit"),
     ),
     "an abort is not followed by a fence": Misreading(
-        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter._fence",
+        "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter._fence",
         _no_fence,
         ("open", "ask to abort"),
     ),
     "a rollback is EndTxn alone": Misreading(
-        "syncpoint.participants.kafka.finishing.KafkaBranchCompleter.roll_back",
+        "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.roll_back",
         _aborted_without_a_fence,
         ("open", "roll back"),
     ),
     "what has timed out is not looked at": Misreading(
-        "syncpoint.participants.kafka.finishing.may_still_write",
+        "syncpoint.participants.kafka.twophase.completion.may_still_write",
         lambda described, saved: False,
         ("aborted", "roll back"),
     ),

@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import Branch, BranchOutcomeKind, Verdict
-from syncpoint.participants.kafka.finishing import KafkaBranchToken
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
 from tests.integration.kafka import ids
 from tests.integration.kafka.ids import Place, ended, producer_of
 

@@ -12,13 +12,17 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import (
+    KafkaCluster,
+    KafkaUnavailable,
+    RequestRefused,
+)
+from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
+from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.client.schema_types import define_message
+from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.forms import define_message
-from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import (
     LATE_SECONDS_MAX,
     PATIENT_SECONDS,
@@ -100,7 +104,7 @@ async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
         try:
             began = time.monotonic()
             results = await asyncio.gather(
-                cluster.request(1, messages.metadata([], create=False)),
+                cluster.request(1, requests.metadata([], create=False)),
                 cluster.refresh(),
                 cluster.describe("sp:waits"),
                 cluster.init_producer_id("sp:waits", 60_000),

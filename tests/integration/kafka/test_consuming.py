@@ -26,7 +26,7 @@ from syncpoint.kafka import Consumer, Kafka
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
-from syncpoint.participants.kafka.refusals import GroupMembershipLost
+from syncpoint.participants.kafka.producer.errors import GroupMembershipLost
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.kafka import new_topic, read_committed

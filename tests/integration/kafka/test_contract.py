@@ -1,7 +1,7 @@
 """The private names of aiokafka that we rest on, each against the installed version.
 
 A release that changes one fails here, and not in a transaction. When it does: mend
-`participants/kafka/private.py`, then move the pin in `pyproject.toml`.
+`participants/kafka/client/aiokafka_compat.py`, then move the pin in `pyproject.toml`.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ import asyncio
 import inspect
 from importlib.metadata import requires, version
 
-from syncpoint.participants.kafka import messages, private
+from syncpoint.participants.kafka.client import aiokafka_compat, requests
+from syncpoint.participants.kafka.client.codec import frame_request
+from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.guide import LIST_TRANSACTIONS_KEY
-from syncpoint.participants.kafka.wire import frame_request
 from tests.integration.kafka.ids import PATIENT_SECONDS
 
 PLAIN = {"security_protocol": "PLAINTEXT"}
 
 
 async def connection_to(broker: Brokers) -> object:
-    return await private.connect("127.0.0.1", broker[0].port, PLAIN)
+    return await aiokafka_compat.connect("127.0.0.1", broker[0].port, PLAIN)
 
 
 def test_the_version_is_pinned_to_those_that_were_read() -> None:
@@ -30,7 +30,7 @@ def test_the_version_is_pinned_to_those_that_were_read() -> None:
 
 
 def test_a_connection_takes_the_options_that_it_is_given() -> None:
-    taken = inspect.signature(private.SessionTrackingConnection).parameters
+    taken = inspect.signature(aiokafka_compat.SessionTrackingConnection).parameters
     for option in (
         "client_id", "request_timeout_ms", "max_idle_ms", "security_protocol", "ssl_context",
         "sasl_mechanism", "sasl_plain_username", "sasl_plain_password",
@@ -42,16 +42,16 @@ def test_a_connection_takes_the_options_that_it_is_given() -> None:
 def test_errors_carry_the_brokers_code() -> None:
     from aiokafka import errors
 
-    assert private.code_of(errors.SaslAuthenticationFailed("no")) == 58
-    assert private.code_of(errors.UnsupportedSaslMechanismError("no")) == 33
-    assert private.code_of(errors.IllegalSaslStateError("no")) == 34
-    assert private.code_of(errors.KafkaConnectionError("lost")) is None
-    assert private.code_of(OSError(111, "refused")) is None
+    assert aiokafka_compat.code_of(errors.SaslAuthenticationFailed("no")) == 58
+    assert aiokafka_compat.code_of(errors.UnsupportedSaslMechanismError("no")) == 33
+    assert aiokafka_compat.code_of(errors.IllegalSaslStateError("no")) == 34
+    assert aiokafka_compat.code_of(errors.KafkaConnectionError("lost")) is None
+    assert aiokafka_compat.code_of(OSError(111, "refused")) is None
 
 
 def test_batches_carry_the_producer() -> None:
     """At the offsets of the format of record batches: see KIP-98."""
-    builder = private.DefaultRecordBatchBuilder(2, 0, 1, -1, -1, 0, 1000)
+    builder = aiokafka_compat.DefaultRecordBatchBuilder(2, 0, 1, -1, -1, 0, 1000)
     assert builder.append(0, 1, key=b"k", value=b"v", headers=[]) is not None
     assert builder.append(1, 1, key=None, value=b"v" * 2000, headers=[]) is None  # no room
     assert 60 < builder.size() < 100
@@ -67,29 +67,29 @@ def test_keys_go_where_other_clients_put_them() -> None:
     """murmur2 as the Java client has it: `Utils.murmur2("21".getBytes())` is -973932308."""
     partitions = list(range(1000))
     expected = (-973932308 & 0x7FFFFFFF) % 1000
-    assert private.DefaultPartitioner()(b"21", partitions, partitions) == expected
+    assert aiokafka_compat.DefaultPartitioner()(b"21", partitions, partitions) == expected
 
 
 async def test_a_connection_knows_what_the_broker_understands(broker: Brokers) -> None:
     connection = await connection_to(broker)
     try:
-        found = private.versions(connection)
+        found = aiokafka_compat.versions(connection)
         assert found[LIST_TRANSACTIONS_KEY][1] >= 2
         assert all(least <= most for least, most in found.values())
     finally:
-        await private.hang_up(connection)
+        await aiokafka_compat.hang_up(connection)
 
 
 async def test_a_connection_can_be_taken_over_and_is_closed_as_before(broker: Brokers) -> None:
     connection = await connection_to(broker)
     arrives = Arrives()
-    transport, before = private.take_over(connection, arrives)
+    transport, before = aiokafka_compat.take_over(connection, arrives)
     assert transport.get_protocol() is arrives
-    request = messages.metadata([], create=False)
+    request = requests.metadata([], create=False)
     transport.write(frame_request(request.codec, 4711, request.content))
     async with asyncio.timeout(PATIENT_SECONDS):
         assert (await arrives.first)[4:8] == (4711).to_bytes(4)
-    closed = private.hang_up(connection)
+    closed = aiokafka_compat.hang_up(connection)
     async with asyncio.timeout(PATIENT_SECONDS):
         before.connection_lost(await arrives.lost)
         await closed

@@ -19,15 +19,15 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcomeKind, Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.bootstrap import CREATE_TOPICS
-from syncpoint.participants.kafka.cluster import KafkaUnavailable
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaUnavailable
+from syncpoint.participants.kafka.client.requests import KafkaErrorCode, KafkaRequest
+from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Broker, Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
+from syncpoint.participants.kafka.embedded.admin import CREATE_TOPICS
 from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
-from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
-from syncpoint.participants.kafka.messages import KafkaErrorCode, KafkaRequest
-from syncpoint.participants.kafka.operating.check import check_cluster
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.commands import type_commands
 from tests.integration.kafka.ids import (
     NAME,
@@ -73,13 +73,13 @@ async def coordinator_of(place: Place, branch: Branch) -> int:
 
 
 async def _coordinator_of(place: Place, name: str) -> int:
-    request = messages.find_coordinator(name, is_group=False)
+    request = requests.find_coordinator(name, is_group=False)
     async with asyncio.timeout(SURVIVES_SECONDS):
         while True:
             (answer, *_) = await place.cluster.request_all_brokers(lambda: request)
             if not answer.error_code:
                 return int(answer.coordinator_id)
-            assert answer.error_code in messages.COORDINATOR_ERRORS
+            assert answer.error_code in requests.COORDINATOR_ERRORS
 
 
 async def test_the_coordinator_of_a_fresh_id_is_known_beforehand(place: Place) -> None:
@@ -106,7 +106,7 @@ async def test_a_broker_that_is_not_the_coordinator_says_so(place: Place) -> Non
     branch = await place.written()
     coordinator = await coordinator_of(place, branch)
     other = coordinator % BROKERS + 1
-    request = messages.end_transaction(str(branch.xid), *pair_of(branch), commit=True)
+    request = requests.end_transaction(str(branch.xid), *pair_of(branch), commit=True)
     answer = await place.cluster.request(other, request)
     assert answer.error_code == KafkaErrorCode.NOT_COORDINATOR
     for place_of_id in place.cluster._coordinators:
@@ -369,7 +369,7 @@ async def _offset_kept_at(place: Place, node: int) -> tuple[Branch, str]:
     while coordinator != node:
         number += 1
         group = f"{place.topic}-{number}"
-        request = messages.find_coordinator(group, is_group=True)
+        request = requests.find_coordinator(group, is_group=True)
         (answer, *_) = await place.cluster.request_all_brokers(lambda: request)  # noqa: B023
         coordinator = answer.coordinator_id
     xid = new_xid(place.log)
@@ -377,11 +377,11 @@ async def _offset_kept_at(place: Place, node: int) -> tuple[Branch, str]:
         xid = new_xid(place.log)
     _, producer = await place.begun(xid=xid)
     who = str(xid), producer.producer_id, producer.epoch
-    adding = messages.add_offsets(*who, group)
+    adding = requests.add_offsets(*who, group)
     assert (await place.cluster.request_coordinator(str(xid), adding)).error_code == 0
-    moving = messages.commit_offsets(*who, {place.topic: [(0, 7, "")]}, group=group)
+    moving = requests.commit_offsets(*who, {place.topic: [(0, 7, "")]}, group=group)
     answer = await place.cluster.request_group_coordinator(group, moving)
-    assert messages.error_codes(answer) == [0]
+    assert requests.error_codes(answer) == [0]
     token = KafkaBranchToken(producer.producer_id, producer.epoch, groups=(group,))
     return Branch(xid, NAME, token.encode()), group
 

@@ -11,11 +11,11 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind, Verdict
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaUnavailable
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaUnavailable
+from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter, KafkaBranchToken
-from syncpoint.participants.kafka.messages import KafkaRequest
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.ids import (
     NAME,
     PATIENT_SECONDS,
@@ -99,7 +99,7 @@ async def test_a_broker_that_is_killed_has_forgotten_nothing(broker: Brokers, pl
     async with connected(broker, request_timeout=1) as cluster:
         await asyncio.to_thread(broker.kill)
         with pytest.raises(KafkaUnavailable, match="Connect") as caught:
-            await cluster.request(leader, messages.metadata([], create=False))
+            await cluster.request(leader, requests.metadata([], create=False))
         assert not caught.value.sent
         with pytest.raises(KafkaUnavailable):
             await KafkaBranchCompleter(NAME, cluster).recover(place.log)

@@ -17,12 +17,12 @@ from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaCluster, ProducerIdAndEpoch
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaCluster, ProducerIdAndEpoch
+from syncpoint.participants.kafka.client.features import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.features import TRANSACTION_VERSION
-from syncpoint.participants.kafka.finishing import is_pooled_id
-from syncpoint.participants.kafka.ids import MAX_EPOCH
+from syncpoint.participants.kafka.twophase.completion import is_pooled_id
+from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH
 from tests.integration.kafka.ids import PATIENT_SECONDS, connected, new_log
 from tests.support import kafka_ids
 from tests.support.kafka import NewBrokers, new_topic
@@ -115,13 +115,13 @@ async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> Pro
         if state == "Empty":
             break
         who = name, producer.producer_id, producer.epoch
-        adding = messages.add_partitions(*who, {topic: [0]})
-        while messages.error_codes(await cluster.request_coordinator(name, adding)) != [0]:
+        adding = requests.add_partitions(*who, {topic: [0]})
+        while requests.error_codes(await cluster.request_coordinator(name, adding)) != [0]:
             await asyncio.sleep(0.005)  # the markers of the last one are on their way
         if state == "Ongoing" and producer.epoch == 2:
             break
         answer = await cluster.request_coordinator(
-            name, messages.end_transaction_v5(*who, commit=commit)
+            name, requests.end_transaction_v5(*who, commit=commit)
         )
         assert answer.error_code == 0
         producer = ProducerIdAndEpoch(answer.producer_id, answer.producer_epoch)
@@ -148,7 +148,7 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
                 epoch = producer.epoch - behind
                 if epoch < 0:
                     continue
-                asked = messages.end_transaction_v5(
+                asked = requests.end_transaction_v5(
                     name, producer.producer_id, epoch, commit=commit
                 )
                 answer = await cluster.request_coordinator(name, asked)
@@ -167,7 +167,7 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
 async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) -> None:
     """As `kafka-features.sh` does; returns when brokers know it."""
     updates = [(TRANSACTION_VERSION, level, kind)]
-    request = messages.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
+    request = requests.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
     (answer,) = await cluster.request_all_brokers(lambda: request)
     assert not answer.error_code, answer
     async with asyncio.timeout(PATIENT_SECONDS):

@@ -15,8 +15,8 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.kafka.course import ProducerState
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.producer.state import ProducerState
 from tests.support.kafka import new_topic, read_committed
 from tests.support.kafka_sending import Store, values
 

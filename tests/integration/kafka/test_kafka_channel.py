@@ -7,17 +7,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from syncpoint.participants.kafka import messages, private
-from syncpoint.participants.kafka.channel import BrokerConnection, BrokerConnectionLost
+from syncpoint.participants.kafka.client import aiokafka_compat, requests
+from syncpoint.participants.kafka.client.connection import BrokerConnection, BrokerConnectionLost
+from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import PATIENT_SECONDS, pause
 
 
 @pytest.fixture
 async def channel(broker: Brokers) -> AsyncIterator[BrokerConnection]:
     security = {"security_protocol": "PLAINTEXT"}
-    channel = BrokerConnection(await private.connect("127.0.0.1", broker[0].port, security))
+    channel = BrokerConnection(await aiokafka_compat.connect("127.0.0.1", broker[0].port, security))
     yield channel
     async with asyncio.timeout(PATIENT_SECONDS):
         await channel.abort()
@@ -29,8 +29,8 @@ def ask(channel: BrokerConnection, request: KafkaRequest) -> asyncio.Future[obje
     return channel.send(request, asyncio.get_running_loop().time() + PATIENT_SECONDS)
 
 
-METADATA = messages.metadata([], create=False)
-DESCRIBE = messages.describe_transactions(["sp:x"])
+METADATA = requests.metadata([], create=False)
+DESCRIBE = requests.describe_transactions(["sp:x"])
 
 
 async def test_each_request_has_its_own_answer(channel: BrokerConnection) -> None:

@@ -21,11 +21,11 @@ from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding
+from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.diagnostics import check
+from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
-from syncpoint.participants.kafka.operating import check
-from syncpoint.participants.kafka.operating.check import check_cluster
-from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
+from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from tests.integration.kafka.commands import type_commands, until
 from tests.integration.kafka.ids import PATIENT_SECONDS
 from tests.support.kafka import NewBrokers, new_topic, read_committed

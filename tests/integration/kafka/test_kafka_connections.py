@@ -10,21 +10,22 @@ from itertools import chain
 import pytest
 
 from syncpoint import Coordinator, TransactionAborted
-from syncpoint.coordinator.runtime.idle import enable_keepalive
+from syncpoint.coordinator.runtime.keepalive import enable_keepalive
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import channel, messages, private
-from syncpoint.participants.kafka.channel import BrokerConnection
-from syncpoint.participants.kafka.cluster import KafkaCluster
-from syncpoint.participants.kafka.connections import BrokerConnectionPool, KafkaUnavailable
+from syncpoint.participants.kafka.client import aiokafka_compat, requests
+from syncpoint.participants.kafka.client import connection as channel
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.connection import BrokerConnection
+from syncpoint.participants.kafka.client.pool import BrokerConnectionPool, KafkaUnavailable
+from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
-from syncpoint.participants.kafka.messages import KafkaRequest
 from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, connected
 from tests.support.kafka import read_committed
 from tests.support.kafka_forms import ALTER_CLIENT_QUOTAS
 from tests.support.proxy import Proxy, is_probed
 
-METADATA = messages.metadata([], create=False)
+METADATA = requests.metadata([], create=False)
 SIZE = 500_000
 
 
@@ -97,13 +98,13 @@ async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one that is shut down."""
-    connect = private.SessionTrackingConnection.connect
+    connect = aiokafka_compat.SessionTrackingConnection.connect
 
-    async def cut(connection: private.SessionTrackingConnection) -> None:
+    async def cut(connection: aiokafka_compat.SessionTrackingConnection) -> None:
         await connect(connection)
         connection.close()
 
-    monkeypatch.setattr(private.SessionTrackingConnection, "connect", cut)
+    monkeypatch.setattr(aiokafka_compat.SessionTrackingConnection, "connect", cut)
     connections = BrokerConnectionPool(
         NAME, KafkaConnectionConfig.from_options(NAME, broker.bootstrap_servers)
     )

@@ -21,8 +21,8 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.kafka import KafkaUnavailable
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.channel import BrokerConnection
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.connection import BrokerConnection
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.kafka import new_topic, read_committed, stalled
 from tests.support.kafka_sending import SECONDS_MAX, Store, settled, tell_early, values
@@ -52,7 +52,7 @@ class Losing:
         opened.cluster.request = self  # type: ignore[method-assign, assignment]
         opened.cluster.connection_to = lambda _: None  # type: ignore[method-assign]
 
-    async def __call__(self, node: int, request: messages.KafkaRequest, *rest: Any) -> Any:
+    async def __call__(self, node: int, request: requests.KafkaRequest, *rest: Any) -> Any:
         if request.name != self._name:
             return await self._ask(node, request, *rest)
         self.count += 1

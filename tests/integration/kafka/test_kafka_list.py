@@ -13,10 +13,10 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
-from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchToken
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
 from tests.support.kafka import stalled
 
 DEAD = MemberId("d" * 16)

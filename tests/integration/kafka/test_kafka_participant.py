@@ -14,9 +14,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcomeKind, VoteKind, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.kafka.connections import MAX_CONNECTIONS
+from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.offsets import GroupMembership
+from syncpoint.participants.kafka.producer.offsets import GroupMembership
 from tests.integration.kafka.ids import pause
 from tests.support.kafka import new_topic, read_committed, stalled
 from tests.support.kafka_sending import SECONDS_MAX, Requests, Store, settled

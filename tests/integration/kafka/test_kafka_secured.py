@@ -18,13 +18,17 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, LogId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
-from syncpoint.participants.kafka.connections import BrokerConnectionPool
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import (
+    KafkaCluster,
+    KafkaUnavailable,
+    RequestRefused,
+)
+from syncpoint.participants.kafka.client.pool import BrokerConnectionPool
+from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
-from syncpoint.participants.kafka.location import KafkaConnectionConfig, KafkaMode
-from syncpoint.participants.kafka.operating.check import check_cluster
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
 from tests.integration.kafka.commands import type_commands, until
 from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, Place, connected, must_fail
 from tests.support.kafka import read_committed, read_visible
@@ -101,7 +105,7 @@ async def test_sasl(secured: Secured) -> None:
 async def test_a_connection_is_replaced_before_its_session_ends(secured: Secured) -> None:
     """With the first request after that the broker closes it."""
     location = KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL)
-    (address,), metadata = location.servers, messages.metadata([], create=False)
+    (address,), metadata = location.servers, requests.metadata([], create=False)
     connections = BrokerConnectionPool(NAME, location)
     try:
         await connections.request(address, metadata, PATIENT_SECONDS)

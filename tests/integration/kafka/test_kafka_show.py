@@ -21,12 +21,12 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
+from syncpoint.participants.kafka.diagnostics import blocked_consumers
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchToken
-from syncpoint.participants.kafka.location import KafkaConnectionConfig
-from syncpoint.participants.kafka.operating import waiting_readers
-from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
+from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
 from tests.integration.kafka.ids import PATIENT_SECONDS
 from tests.support.kafka import new_topic, read_committed
 
@@ -140,7 +140,7 @@ def test_a_commit_that_was_never_sent(
     for group, offset in (("billing", 1), ("audit", 2), ("ahead", 3)):
         asyncio.run(commit_offset(servers, f"{group}-{topic}", topic, offset))
     monkeypatch.setattr(
-        waiting_readers, "MAX_GROUPS", 10_000
+        blocked_consumers, "MAX_GROUPS", 10_000
     )  # those of earlier tests are there too
     told = shown(config, xid, capsys)
     assert (told["decision"], told["waiters"]) == ("commit", [])
@@ -164,7 +164,7 @@ def test_a_commit_that_was_never_sent(
         if heading != "open since":
             assert f"  {heading:{max(map(len, details))}}  {value}\n" in page
     assert "No session waits" not in page and "which sessions wait" not in page
-    monkeypatch.setattr(waiting_readers, "MAX_GROUPS", 2)
+    monkeypatch.setattr(blocked_consumers, "MAX_GROUPS", 2)
     details = branch_of(shown(config, xid, capsys))["details"]
     assert details[f"readers of {topic} 0"] == "they stop at offset 2, 2 before the end"
     assert details["consumer groups"].startswith("not looked for: there are ")

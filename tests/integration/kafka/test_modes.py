@@ -14,9 +14,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.model import Branch, Verdict, VoteKind, Xid
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.kafka.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.timeouts import NO_TIMEOUT_MS
+from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from tests.support.kafka import read_committed
 from tests.support.kafka_sending import SECONDS_MAX, Store, cluster_of, id_in_use, settled
 
@@ -68,7 +68,7 @@ async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
     """Its timeout passes before the decision: the databases are prepared, and follow."""
     with monkeypatch.context() as patched:
         patched.setattr(
-            "syncpoint.participants.kafka.opened.DECISION_GRACE_SECONDS", 1 - SECONDS_MAX
+            "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - SECONDS_MAX
         )
         with pytest.raises(TransactionAborted):
             async with store.coordinator.transaction(timeout=SECONDS_MAX) as transaction:

@@ -10,7 +10,7 @@ import pytest
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
 from tests.integration.kafka.ids import NAME, Place, connected, ended, producer_of
 from tests.integration.kafka.misreadings import MISREADINGS
 from tests.integration.kafka.rows import ACTIONS, ROWS, check

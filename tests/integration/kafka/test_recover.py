@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from syncpoint.coordinator.model import FINISHED
-from syncpoint.participants.kafka import messages
-from syncpoint.participants.kafka.cluster import KafkaUnavailable, TopicMetadata
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaUnavailable, TopicMetadata
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.finishing import KafkaBranchCompleter
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
 from tests.integration.kafka.ids import (
     Place,
     connected,
@@ -95,7 +95,7 @@ async def test_coordinators_that_move_meanwhile_are_an_error(
 async def _open(place: Place, name: str) -> None:
     """A transaction under a name that is not quite one of ours."""
     producer = await place.cluster.init_producer_id(name, 60_000)
-    request = messages.add_partitions(
+    request = requests.add_partitions(
         name, producer.producer_id, producer.epoch, {place.topic: [0]}
     )
     await place.cluster.request_coordinator(name, request)

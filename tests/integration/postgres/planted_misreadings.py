@@ -13,14 +13,18 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.model import Branch, LogId, Xid
-from syncpoint.participants.postgres import replies, statements
-from syncpoint.participants.postgres.finishing import BranchCompleter
-from syncpoint.participants.postgres.replies import PostgresReply, ResponseClass, XactStatus
+from syncpoint.participants.postgres.twophase import responses, statements
+from syncpoint.participants.postgres.twophase.completion import BranchCompleter
+from syncpoint.participants.postgres.twophase.responses import (
+    PostgresReply,
+    ResponseClass,
+    XactStatus,
+)
 
-PREPARE = "syncpoint.participants.postgres.work.classify_prepare"
-FINISH = "syncpoint.participants.postgres.finishing.classify_completion"
-COMMIT = "syncpoint.participants.postgres.work.classify_commit"
-FATE = "syncpoint.participants.postgres.finishing.parse_xact_status"
+PREPARE = "syncpoint.participants.postgres.twophase.branch.classify_prepare"
+FINISH = "syncpoint.participants.postgres.twophase.completion.classify_completion"
+COMMIT = "syncpoint.participants.postgres.twophase.branch.classify_commit"
+FATE = "syncpoint.participants.postgres.twophase.completion.parse_xact_status"
 
 
 class Misreading(msgspec.Struct, frozen=True):
@@ -34,18 +38,18 @@ class Misreading(msgspec.Struct, frozen=True):
 def _prepare_as(
     meaning: ResponseClass, when: Callable[[PostgresReply], bool]
 ) -> Callable[[PostgresReply], ResponseClass]:
-    return lambda reply: meaning if when(reply) else replies.classify_prepare(reply)
+    return lambda reply: meaning if when(reply) else responses.classify_prepare(reply)
 
 
 def _finish_as(
     meaning: ResponseClass, when: Callable[[PostgresReply], bool]
 ) -> Callable[[PostgresReply, str], ResponseClass]:
-    return lambda reply, tag: meaning if when(reply) else replies.classify_completion(reply, tag)
+    return lambda reply, tag: meaning if when(reply) else responses.classify_completion(reply, tag)
 
 
 def _fate_as(fate: XactStatus, when: XactStatus) -> Callable[[PostgresReply], XactStatus]:
     return lambda reply: (
-        fate if replies.parse_xact_status(reply) is when else replies.parse_xact_status(reply)
+        fate if responses.parse_xact_status(reply) is when else responses.parse_xact_status(reply)
     )
 
 
@@ -74,7 +78,7 @@ def _lost(reply: PostgresReply) -> bool:
 MISREADINGS = {
     "yes: the tag PREPARE TRANSACTION is a no": Misreading(
         PREPARE,
-        _prepare_as(ResponseClass.REJECTED, lambda reply: reply.tag == replies.PREPARED_TAG),
+        _prepare_as(ResponseClass.REJECTED, lambda reply: reply.tag == responses.PREPARED_TAG),
         "success tag: yes",
     ),
     "yes: whatever is no error is a yes": Misreading(
@@ -88,7 +92,7 @@ MISREADINGS = {
         "tag ROLLBACK outside a transaction: no",
     ),
     "yes: the warning is overlooked": Misreading(
-        "syncpoint.participants.postgres.connection.is_replication_warning",
+        "syncpoint.participants.postgres.connection.server_connection.is_replication_warning",
         lambda sqlstate, source: False,
         "success tag with warning 01000: no",
     ),
@@ -98,7 +102,7 @@ MISREADINGS = {
         "COMMIT: success tag with warning 01000: done once replication is confirmed",
     ),
     "yes: every warning is one about replication": Misreading(
-        "syncpoint.participants.postgres.connection.is_replication_warning",
+        "syncpoint.participants.postgres.connection.server_connection.is_replication_warning",
         lambda sqlstate, source: sqlstate == "01000",
         "success tag with other warnings 01000: yes",
     ),
@@ -118,17 +122,17 @@ MISREADINGS = {
         "53100 disk full, connection alive: no",
     ),
     "no: only a conflict may be tried again": Misreading(
-        "syncpoint.participants.postgres.votes.is_retryable",
+        "syncpoint.participants.postgres.twophase.votes.is_retryable",
         lambda sqlstate: sqlstate in ("40001", "40P01"),
         "53200 no slot left: no",
     ),
     "no: a conflict may not be tried again": Misreading(
-        "syncpoint.participants.postgres.votes.is_retryable",
-        lambda sqlstate: sqlstate != "40001" and replies.is_retryable(sqlstate),
+        "syncpoint.participants.postgres.twophase.votes.is_retryable",
+        lambda sqlstate: sqlstate != "40001" and responses.is_retryable(sqlstate),
         "40001 at PREPARE: no",
     ),
     "no: a constraint may be tried again": Misreading(
-        "syncpoint.participants.postgres.votes.is_retryable",
+        "syncpoint.participants.postgres.twophase.votes.is_retryable",
         lambda sqlstate: True,
         "23xxx deferred constraint: no, with the reason",
     ),
@@ -144,7 +148,7 @@ MISREADINGS = {
     ),
     "in doubt: a COMMIT that was lost is a no": Misreading(
         COMMIT,
-        lambda reply: ResponseClass.REJECTED if _lost(reply) else replies.classify_commit(reply),
+        lambda reply: ResponseClass.REJECTED if _lost(reply) else responses.classify_commit(reply),
         "one phase, 57P01 during COMMIT: the server is asked how it ended",
     ),
     "gone: to COMMIT PREPARED it is done": Misreading(
@@ -198,7 +202,7 @@ MISREADINGS = {
         "COMMIT: 57P01 during it, and the answer lost: again soon, and then it is done",
     ),
     "soon: no connection left is for a person": Misreading(
-        "syncpoint.participants.postgres.finishing.is_login_rejected",
+        "syncpoint.participants.postgres.twophase.completion.is_login_rejected",
         lambda message: "FATAL" in message,
         "COMMIT: 53300 no connection left: again, for ever",
     ),
@@ -213,7 +217,7 @@ MISREADINGS = {
         "ROLLBACK: 0A000 wrong database: slowly, and the fix is named",
     ),
     "slowly: a refused login is an outage": Misreading(
-        "syncpoint.participants.postgres.finishing.is_login_rejected",
+        "syncpoint.participants.postgres.twophase.completion.is_login_rejected",
         lambda message: False,
         "COMMIT: 28P01 password authentication failed: slowly, and the fix is named",
     ),
@@ -221,22 +225,22 @@ MISREADINGS = {
         PREPARE, _prepare_as(ResponseClass.REJECTED, _is("42710")), "42710 duplicate gid: a bug"
     ),
     "list: the branches of all logs are ours": Misreading(
-        "syncpoint.participants.postgres.finishing.BranchCompleter.recover",
+        "syncpoint.participants.postgres.twophase.completion.BranchCompleter.recover",
         _list_all_logs,
         "the list: branches of our log, and of no other",
     ),
     "list: a standby that lists nothing has nothing prepared": Misreading(
-        "syncpoint.participants.postgres.finishing.statements.recover",
+        "syncpoint.participants.postgres.twophase.completion.statements.recover",
         _ask_no_standby,
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: a standby is connected to like any server": Misreading(
-        "syncpoint.participants.postgres.statements.PostgresServerInfo.read",
+        "syncpoint.participants.postgres.twophase.statements.PostgresServerInfo.read",
         lambda reply: msgspec.structs.replace(_greeting(reply), in_recovery=False),
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: whichever server answers is the branch's own": Misreading(
-        "syncpoint.participants.postgres.finishing.BranchCompleter._check_cluster",
+        "syncpoint.participants.postgres.twophase.completion.BranchCompleter._check_cluster",
         lambda *_: None,
         "a branch of another server: slowly, and the fix is named",
     ),

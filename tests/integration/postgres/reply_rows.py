@@ -18,8 +18,8 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
-from syncpoint.participants.postgres import work
-from syncpoint.participants.postgres.replies import ResponseClass
+from syncpoint.participants.postgres.twophase import branch as work
+from syncpoint.participants.postgres.twophase.responses import ResponseClass
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.branches import (
     UPDATE,

@@ -13,10 +13,10 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
-from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.finishing import BranchCompleter
-from syncpoint.participants.postgres.pool import PostgresPool
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.connection.pool import PostgresPool
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
+from syncpoint.participants.postgres.twophase.completion import BranchCompleter
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable
 from tests.support.branches import UPDATE, WAIT_SECONDS_MAX, until_ended, vote_after
 from tests.support.reply_place import Place, Table

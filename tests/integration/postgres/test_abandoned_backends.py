@@ -12,14 +12,15 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.postgresql import backends
-from syncpoint.coordinator.postgresql.client import PostgresStore
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.postgresql.session import StoreSession
-from syncpoint.coordinator.postgresql.statements import CONFIRM
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
+from syncpoint.coordinator.stores.postgresql import backends
+from syncpoint.coordinator.stores.postgresql.client import PostgresStore
+from syncpoint.coordinator.stores.postgresql.session import StoreSession
+from syncpoint.coordinator.stores.postgresql.sql import CONFIRM
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres import backend_limit, opened
+from syncpoint.participants.postgres import resource_manager
+from syncpoint.participants.postgres.connection import backend_limit
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
@@ -168,7 +169,7 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
     urls, cause, monkeypatch
 ):
     url, routed = urls
-    monkeypatch.setattr(opened, "COMPLETION_CONNECTIONS", 2)
+    monkeypatch.setattr(resource_manager, "COMPLETION_CONNECTIONS", 2)
     monkeypatch.setattr(backend_limit, "POLL_SECONDS", 0.01)
     participant = PostgreSQLParticipant("accounts", routed)
     await participant.open(binding())

@@ -15,8 +15,8 @@ from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.replies import is_retryable
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.twophase.responses import is_retryable
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.support.branches import BALANCE, UPDATE, vote_after, working
 from tests.support.postgres import gids, new_database, query

@@ -14,9 +14,9 @@ from sqlalchemy import text
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.leased import BaseManagedConnection
-from syncpoint.participants.postgres.slots import PreparedSlots
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.managed.base import BaseManagedConnection
+from syncpoint.participants.postgres.twophase.slots import PreparedSlots
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_check_pooler import pooled
 from tests.support.bank import BALANCES, GIVE, TAKE, Bank, blocking_bank, wait_until

@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind, Xid
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.statements import PostgresServerInfo
+from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank, running
 from tests.support.branches import BALANCE, UPDATE, until, until_ended, work
@@ -280,7 +280,7 @@ async def test_the_deadline_passes_while_the_prepare_is_in_a_black_hole(
 async def test_the_time_for_an_answer_is_up_before_the_deadline(
     faulty: PostgreSQL, faults: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.participants.postgres.work.RESPONSE_TIMEOUT", 0.2)
+    monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.2)
     branch = await work(faulty, UPDATE)
     assert faulty._manager is not None
     terms = faulty._manager.branches[branch.id]._terms

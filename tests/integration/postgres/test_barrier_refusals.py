@@ -14,10 +14,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, Sagas
+from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE

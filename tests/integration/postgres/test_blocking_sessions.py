@@ -14,7 +14,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.sessions import find_engine_problem
+from syncpoint.participants.postgres.orm.session import find_engine_problem
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
 from tests.support.postgres import query

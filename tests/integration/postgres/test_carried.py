@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, Status, TransactionAborted
+from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, Proposal
 from syncpoint.coordinator.model import ABORT, TransactionId
-from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_coordinator import QUICK, Bank

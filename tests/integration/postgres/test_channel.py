@@ -17,10 +17,10 @@ from psycopg import AsyncConnection, generators
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import FINISHED
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.postgres import channel
-from syncpoint.participants.postgres.connection import ServerConnection
+from syncpoint.participants.postgres.connection import channel
+from syncpoint.participants.postgres.connection.exchanges import ExchangeTimeout
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.exchanges import ExchangeTimeout
 from syncpoint.postgres import PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank
 from tests.support.branches import UPDATE, until, vote_after, working

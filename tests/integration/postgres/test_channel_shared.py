@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.coordinator.runtime.alarm import get_deadline_timer
+from syncpoint.coordinator.runtime.timers import get_deadline_timer
 from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
 from tests.support.branches import until
 from tests.support.prompt import assert_at_rest, watched

@@ -19,10 +19,10 @@ from psycopg.pq import PGconn
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.participants.postgres.connection import ServerConnection
-from syncpoint.participants.postgres.inspection import check_database
-from syncpoint.participants.postgres.sources import UrlConnectionFactory
-from syncpoint.participants.postgres.statements import BeginOptions, PostgresBranchToken
+from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
+from syncpoint.participants.postgres.connection.server_connection import ServerConnection
+from syncpoint.participants.postgres.diagnostics.check import check_database
+from syncpoint.participants.postgres.twophase.statements import BeginOptions, PostgresBranchToken
 from tests.support.postgres import query
 
 PROTOCOL_3 = 3 << 16

@@ -15,17 +15,20 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
-from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres import embedded, inspection, observation, statements
+from syncpoint.participants.postgres import embedded
+from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
+from syncpoint.participants.postgres.diagnostics import check as inspection
+from syncpoint.participants.postgres.diagnostics import snapshot
+from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.inspection import check_database
-from syncpoint.participants.postgres.slots import RESERVE_FRACTION
-from syncpoint.participants.postgres.sources import UrlConnectionFactory
-from syncpoint.participants.postgres.statements import BeginOptions
+from syncpoint.participants.postgres.twophase import statements
+from syncpoint.participants.postgres.twophase.slots import RESERVE_FRACTION
+from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import new_database, query
 from tests.support.proxy import Proxy
@@ -203,7 +206,7 @@ async def test_revoked_rights_and_their_grants(own: str) -> None:
     query(own, found["role"].fix.partition(": ")[2])
     found = await look(url)
     assert wrong(found) == set() and found["role"].level is OK and "branches" in found
-    for function in observation.RESTORE_DETECTION_FUNCTIONS:
+    for function in snapshot.RESTORE_DETECTION_FUNCTIONS:
         query(own, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
     found = await look(url)
     assert found["role"].level is NOTE and "an older copy" in found["role"].message
@@ -216,7 +219,7 @@ def test_every_function_that_is_called_is_asked_for() -> None:
     called = set(re.findall(r"\b(pg_\w+)\(", Path(statements.__file__).read_text()))
     called |= set(re.findall(r"\b(pg_\w+)\(", statements.INCARNATION))
     behind_views = {"pg_prepared_xact", "pg_stat_get_activity"}
-    assert set(observation.REQUIRED_FUNCTIONS) == called | behind_views
+    assert set(snapshot.REQUIRED_FUNCTIONS) == called | behind_views
 
 
 async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
@@ -346,8 +349,8 @@ async def test_a_clock_that_is_wrong(
     fresh: str, off: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Moves this machine's clock, since the server's cannot be moved alone."""
-    now = observation.time.time
-    monkeypatch.setattr(observation.time, "time", lambda: now() + off)
+    now = snapshot.time.time
+    monkeypatch.setattr(snapshot.time, "time", lambda: now() + off)
     clock = (await look(fresh))["clock"]
     assert clock.level is NOTE and "NTP" in clock.fix
     assert ("behind" if off > 0 else "ahead of") in clock.message and "60." in clock.message

@@ -19,7 +19,7 @@ from syncpoint.coordinator.model import FINISHED, Branch
 from syncpoint.coordinator.participant import OnePhase
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.postgres import embedded
-from syncpoint.participants.postgres.connection import Configure
+from syncpoint.participants.postgres.connection.server_connection import Configure
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import new_database, query, sessions

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.operating.checking import run_checks
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_barriers import ROW

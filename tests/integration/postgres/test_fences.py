@@ -25,7 +25,7 @@ from syncpoint import (
 )
 from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
-from syncpoint.participants.postgres import fence_table, fences
+from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
@@ -96,7 +96,7 @@ async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
     open_shop: Callable[..., Any], level: IsolationLevel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old one's commit is confirmed; the new one arrives before that commit is applied."""
-    monkeypatch.setattr(fences, "EVICTION_INTERVAL_SECONDS", 60)
+    monkeypatch.setattr(fencing, "EVICTION_INTERVAL_SECONDS", 60)
     shop = await open_shop(level)
     (old, accounts), (new, others) = shop.first, shop.second
     former = await overtaken(old, "alice")

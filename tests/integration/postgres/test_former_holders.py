@@ -14,9 +14,9 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import text
 
 from syncpoint import Coordinator, LockLost, LogUnavailable, TransactionAborted
-from syncpoint.coordinator.operating.locks import force_release, list_held_locks
-from syncpoint.coordinator.transaction.called import CalleeTransaction
-from syncpoint.participants.postgres import fence_table, fences
+from syncpoint.coordinator.admin.locks import force_release, list_held_locks
+from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_fences import BALANCE, SET, read, until_somebody_waits
 from tests.support.postgres import query
@@ -129,7 +129,7 @@ async def test_fence_table_is_shared_across_search_paths(start, schemas, databas
 
 async def test_every_existing_fence_table_is_written(start, schemas, database, monkeypatch):
     """Release 0.2.0 creates, and writes, only the table on its own search path."""
-    monkeypatch.setattr(fences, "TABLES_CACHE_SECONDS", 0)
+    monkeypatch.setattr(fencing, "TABLES_CACHE_SECONDS", 0)
     coordinator, accounts = await start(schemas[0])
     await withdraw(coordinator, accounts)
     query(schemas[1], fence_table.CREATE)
@@ -170,7 +170,7 @@ async def test_holders_without_a_common_table_take_turns(start, roles, database)
 
 
 async def test_parallel_transactions_of_one_holder_are_not_evicted(start, database, monkeypatch):
-    monkeypatch.setattr(fences, "EVICTION_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(fencing, "EVICTION_INTERVAL_SECONDS", 0)
     coordinator, accounts = await start(database)
 
     async def withdraw_slowly(lock):

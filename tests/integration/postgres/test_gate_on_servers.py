@@ -12,7 +12,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from syncpoint import Coordinator, Settings, TransactionAborted
-from syncpoint.participants.postgres import room
+from syncpoint.participants.postgres.connection import capacity
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
@@ -131,7 +131,7 @@ def of_limited_role(url: str, connections: int) -> str:
 async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "GROWTH_INTERVAL", 3600.0)
+    monkeypatch.setattr(capacity, "GROWTH_INTERVAL", 3600.0)
     accounts = PostgreSQL("accounts", of_limited_role(database, 6))
     settings = Settings(beat_interval=0.05)
     coordinator = Coordinator("memory:", cluster="c", participants=[accounts], settings=settings)

@@ -16,11 +16,14 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.conformance import binding, trial
-from syncpoint.participants.postgres.blocking_lease import ManagedSyncConnection
-from syncpoint.participants.postgres.lease import ManagedAsyncConnection
-from syncpoint.participants.postgres.leased import FORBIDDEN_METHOD_HINTS, BaseManagedConnection
-from syncpoint.participants.postgres.slots import PreparedSlots
-from syncpoint.participants.postgres.statements import BeginOptions
+from syncpoint.participants.postgres.managed.async_connection import ManagedAsyncConnection
+from syncpoint.participants.postgres.managed.base import (
+    FORBIDDEN_METHOD_HINTS,
+    BaseManagedConnection,
+)
+from syncpoint.participants.postgres.managed.sync_connection import ManagedSyncConnection
+from syncpoint.participants.postgres.twophase.slots import PreparedSlots
+from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import gids, query, sessions
 

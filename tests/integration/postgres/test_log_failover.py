@@ -15,8 +15,8 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.postgresql.place import PostgresURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from tests.conformance.log_suite import KEY, MEMBER, Place
 from tests.integration.postgres.test_coordinator import Bank
 from tests.support.branches import missing_standby, until

@@ -15,10 +15,10 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.model import Decision, TransactionId, Verdict
-from syncpoint.coordinator.paxos import statements
-from syncpoint.coordinator.paxos.place import PaxosURL
-from syncpoint.coordinator.paxos.requests import Append
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
+from syncpoint.coordinator.stores.paxos import sql
+from syncpoint.coordinator.stores.paxos.messages import Append
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import Place
@@ -146,7 +146,7 @@ async def test_a_process_that_stands_still_inside_a_step_stops_no_database(
     async with written(url) as (writers, log, _):
         assert isinstance(log, PaxosLog)
         view, primary = log._client.proposer.view, primary_of(log, paxos)  # type: ignore[union-attr]
-        reserve = statements.AcceptorSQL(schema_of(url)).reserve(
+        reserve = sql.AcceptorSQL(schema_of(url)).reserve(
             Append(view.ballot, view.known, (step,)), 1, collect_access_set(step)
         )
         with closing(psycopg.connect(primary.url(), autocommit=True)) as standing_still:
@@ -319,7 +319,7 @@ async def test_old_versions_and_deletions_are_dropped(
     paxos: Servers, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A database that was away meanwhile is copied whole."""
-    monkeypatch.setattr(statements, "TOMBSTONE_RETENTION_SLOTS", 10)
+    monkeypatch.setattr(sql, "TOMBSTONE_RETENTION_SLOTS", 10)
     async with opened(url) as (log, place):
         await asyncio.to_thread(paxos[2].kill)
         for _ in range(5):
@@ -333,9 +333,7 @@ async def test_old_versions_and_deletions_are_dropped(
         async with Writers(place, log) as writers:
             await writers.go_on(1)
             await until_whole(url, paxos)
-            await writers.go_on(
-                4 * 2 * statements.TOMBSTONE_RETENTION_SLOTS
-            )  # four may share a slot
+            await writers.go_on(4 * 2 * sql.TOMBSTONE_RETENTION_SLOTS)  # four may share a slot
         await log.forget(100, claims_before_ms=0)
         deletions = f"SELECT count(*) FROM {schema_of(url)}.entry WHERE value IS NULL"
         for each in paxos:
@@ -368,7 +366,7 @@ async def test_with_rights_on_its_tables_alone(paxos: Servers, url: str) -> None
         await open_log(poor)[0].open()
     for each in paxos:
         with psycopg.connect(each.url(), autocommit=True) as connection:
-            connection.execute(statements.create_tables_sql(schema, role).encode())
+            connection.execute(sql.create_tables_sql(schema, role).encode())
     async with opened(poor) as (log, place):
         assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
         assert await log.forget(10, claims_before_ms=0) == 0

@@ -11,8 +11,8 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.postgresql.place import PostgresURL
-from syncpoint.coordinator.postgresql.statements import create_tables_sql
+from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.postgres.test_log_failover import (
     COMMIT,

@@ -10,14 +10,14 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator import cli, metrics
+from syncpoint.coordinator.admin.collect import take_snapshot
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.log.postgresql.timelines import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
-from syncpoint.coordinator.operating.looking import take_snapshot
-from syncpoint.coordinator.server.needs import list_attention_items
+from syncpoint.coordinator.server.api.attention import list_attention_items
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import Place
 from tests.integration.stores.test_rollback import assert_fenced, decide

@@ -9,10 +9,10 @@ import pytest
 
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal, Recorded
-from syncpoint.coordinator.log.shared.store import LogStore
+from syncpoint.coordinator.log.kv.store import LogStore
 from syncpoint.coordinator.model import Claim, Decision, Verdict
-from syncpoint.coordinator.postgresql.place import PostgresURL
 from syncpoint.coordinator.stores.operations import Get, GetResult
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.journal_suite import ended, opened
 from tests.conformance.journal_suite_commits import keep

@@ -15,9 +15,9 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.model import Decision, Verdict
 from syncpoint.coordinator.participant import Level
-from syncpoint.coordinator.paxos.database import Acceptor
-from syncpoint.coordinator.paxos.place import PaxosURL
-from syncpoint.coordinator.paxos.requests import Append, ConfirmBallot, GetState, Promise
+from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
+from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.integration.postgres.test_log_in_several_databases import opened, schema_of
 from tests.support.paxos import new_log
 from tests.support.pgbouncer import Pgbouncer

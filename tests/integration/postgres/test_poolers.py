@@ -16,10 +16,11 @@ from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres import connection, observation
-from syncpoint.participants.postgres.inspection import check_database
-from syncpoint.participants.postgres.sources import UrlConnectionFactory
-from syncpoint.participants.postgres.statements import BeginOptions
+from syncpoint.participants.postgres.connection import server_connection
+from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
+from syncpoint.participants.postgres.diagnostics import snapshot
+from syncpoint.participants.postgres.diagnostics.check import check_database
+from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import gids, query
@@ -109,7 +110,7 @@ async def test_who_gets_no_connection_hears_of_the_pooler(
         with pytest.raises(TransactionAborted, match="default_pool_size") as raised:
             await note()
         assert raised.value.retryable
-        monkeypatch.setattr(connection, "RESPONSE_TIMEOUT", 0.3)
+        monkeypatch.setattr(server_connection, "RESPONSE_TIMEOUT", 0.3)
         with pytest.raises(ConfigurationError, match="default_pool_size"):
             await PostgreSQL("late", urls[0]).open(binding())
 
@@ -135,7 +136,7 @@ async def test_a_process_that_is_idle_lets_the_next_one_in(urls: list[str]) -> N
 async def test_check_compares_the_size_of_the_pooler(
     urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observation, "PROBE_BEGIN_TIMEOUT", 1.0)  # this machine may be busy
+    monkeypatch.setattr(snapshot, "PROBE_BEGIN_TIMEOUT", 1.0)  # this machine may be busy
 
     async def found(pool_size: int) -> Finding:
         source = UrlConnectionFactory("accounts", urls[0], None)

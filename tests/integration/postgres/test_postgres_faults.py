@@ -152,7 +152,7 @@ async def test_one_phase_commit_that_never_arrived_is_not_waited_for_for_ever(
     proxied: PostgreSQL, proxy: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server's session idles in its transaction: it has to be told to end."""
-    monkeypatch.setattr("syncpoint.participants.postgres.work.RESPONSE_TIMEOUT", 0.1)
+    monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.1)
     transaction = await work(proxied, seconds=1)
     proxy.on(b"COMMIT", Fault.BLACK_HOLE)
     async with asyncio.timeout(10):

@@ -14,9 +14,9 @@ from psycopg import sql
 from psycopg_pool import NullConnectionPool
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.participants.postgres import psycopg_compat
-from syncpoint.participants.postgres.psycopg_objects import begin_statement
-from syncpoint.participants.postgres.tidying import SessionResetPlan
+from syncpoint.participants.postgres.connection import psycopg_compat
+from syncpoint.participants.postgres.connection.psycopg_objects import begin_statement
+from syncpoint.participants.postgres.connection.reset import SessionResetPlan
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, PROCESS, STATE, WRITE, Shop
 from tests.support.changed_psycopg import ROOT, environment_with_renamed_internals

@@ -16,7 +16,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.channel import SocketChannel
+from syncpoint.participants.postgres.connection.channel import SocketChannel
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
 from tests.support.postgres import query

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from syncpoint.coordinator.model import Branch, VoteKind
 from syncpoint.participants.conformance import trial
-from syncpoint.participants.postgres.slots import PreparedSlots
+from syncpoint.participants.postgres.twophase.slots import PreparedSlots
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 

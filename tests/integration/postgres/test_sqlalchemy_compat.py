@@ -16,7 +16,7 @@ from sqlalchemy.exc import InvalidRequestError, PendingRollbackError, ResourceCl
 from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.participants.postgres import sqlalchemy_compat as compat
+from syncpoint.participants.postgres.orm import sqlalchemy_compat as compat
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.postgres import query

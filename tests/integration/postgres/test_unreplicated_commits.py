@@ -11,7 +11,7 @@ import pytest
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.model import FINISHED, Verdict
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres import replication
+from syncpoint.participants.postgres.twophase import replication
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.integration.postgres.test_barriers import ROW, take
 from tests.support.branches import (

@@ -16,8 +16,8 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Branch, BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import BlockedSession, BlockedSessionReporter
+from syncpoint.participants.postgres.diagnostics.lock_waits import LockWaitRow, _blocked_by
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.waiting import LockWaitRow, _blocked_by
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
 from tests.support.left import leave

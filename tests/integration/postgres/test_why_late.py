@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
-from syncpoint.participants.postgres.replies import PostgresReply
-from syncpoint.participants.postgres.waiting import describe_wait
+from syncpoint.participants.postgres.diagnostics.lock_waits import describe_wait
+from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.orm import sqlalchemy_url
 from tests.support.pgbouncer import Pgbouncer

@@ -15,7 +15,7 @@ from syncpoint import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, BranchOutcomeKind, Verdict, VoteKind
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.statements import PostgresBranchToken
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
 from tests.support.branches import BALANCE, UPDATE, until, until_ended, vote_after, work

@@ -9,8 +9,8 @@ from urllib.parse import quote
 import pytest
 
 from syncpoint import CompensationFailed, Coordinator, Sagas
-from syncpoint.coordinator.commands import saga_show
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.cli.commands import saga_show
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.saga_family import Family
 from tests.support.saga_journals import JournalFile
 from tests.support.visiting import House

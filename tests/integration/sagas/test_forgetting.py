@@ -15,7 +15,7 @@ from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.participants.postgres.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.forgetting import PURGE_BATCH_SIZE, SagaPurgeResult, purge_sagas
+from syncpoint.saga.journal.retention import PURGE_BATCH_SIZE, SagaPurgeResult, purge_sagas
 from tests.support.postgres import query
 
 DAY_MS = 86_400_000

@@ -13,13 +13,12 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands import saga_list
+from syncpoint.coordinator.cli.commands import saga_list
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.texts import escape_text
-from syncpoint.saga import codec
-from syncpoint.saga.model import (
+from syncpoint.coordinator.sanitize import escape_text
+from syncpoint.saga.core.model import (
     AttemptFailed,
     CancelRequested,
     CompensationCause,
@@ -40,8 +39,9 @@ from syncpoint.saga.model import (
     StepFailure,
     StepId,
 )
-from syncpoint.saga.protocol import DEADLINE
-from syncpoint.saga.raised import DeclaredErrorCodec
+from syncpoint.saga.core.protocol import DEADLINE
+from syncpoint.saga.journal import codec
+from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from tests.support.saga_journals import JournalFile, returned, started
 from tests.support.stage import make_log
 
@@ -141,7 +141,7 @@ def test_a_list_reads_the_journals_that_it_shows(
     sagas: Told, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saga_list, "MAX_ROWS", 2)
-    monkeypatch.setattr("syncpoint.coordinator.operating.sagas.MAX_CONCURRENT_READS", 2)
+    monkeypatch.setattr("syncpoint.coordinator.admin.sagas.MAX_CONCURRENT_READS", 2)
     read, entries = [], SQLiteLog.entries
 
     async def counted(self: SQLiteLog, run: RunId, first: int, limit: int) -> Sequence[bytes]:

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.crash import kill_at
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from tests.support.etcd import new_prefix
 

@@ -12,7 +12,7 @@ import pytest
 import trustme
 from playwright.sync_api import expect, sync_playwright
 
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import chromium, page_of
 from tests.support.daemon import SECONDS_MAX, Daemon, daemon
 from tests.support.reverse_proxies import Caddy, Nginx, ReverseProxy

@@ -14,12 +14,12 @@ import psycopg
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from syncpoint.coordinator.commands.demo.crash import stopped_at
-from syncpoint.coordinator.commands.demo.transfer import BEFORE_DECISION
+from syncpoint._demo.apps.transfer import BEFORE_DECISION
+from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support import dashboard_saga
 from tests.support.browser import MILLISECONDS_MAX, browser, log_in, log_in_anew, page_of
 from tests.support.daemon import Daemon, daemon

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.encryption import OLD_KEY, aes_codec
 from tests.support.visiting import House
 from tests.unit.test_payload_codec import Clinic, stored_values

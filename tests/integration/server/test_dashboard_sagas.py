@@ -12,14 +12,14 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
+from syncpoint.coordinator.admin.snapshot import ClusterSnapshot
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
-from syncpoint.coordinator.operating.picture import ClusterSnapshot
-from syncpoint.coordinator.server.answers import MemberWorkState
-from syncpoint.coordinator.server.members import list_members
-from syncpoint.coordinator.server.principal import Role
-from syncpoint.saga.model import (
+from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.api.members import list_members
+from syncpoint.coordinator.server.api.schemas import MemberWorkState
+from syncpoint.saga.core.model import (
     CancelRequested,
     EventAwaited,
     EventSent,
@@ -31,7 +31,7 @@ from syncpoint.saga.model import (
     StepId,
     StepResult,
 )
-from syncpoint.saga.shapes import encode_schema
+from syncpoint.saga.serialization.schemas import encode_schema
 from tests.support.saga_journals import OWNER, JournalFile, started
 from tests.support.visiting import House
 

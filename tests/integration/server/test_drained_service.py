@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.daemon import SECONDS_MAX, Daemon, daemon
 from tests.support.etcd import new_prefix
 from tests.support.told_service import told_service

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, expect
 
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import MILLISECONDS_MAX, browser, chromium, log_in, page_of
 from tests.support.daemon import Daemon, daemon
 

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.commands import list_transactions, saga_show, show
-from syncpoint.coordinator.lra.caller import MAX_CALLS_PER_HOST
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.cli.commands import list_transactions, saga_show, show
+from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
+from syncpoint.coordinator.server.access.principal import Role
 from tests.support.lra import BASE, Coordinating, Participants, coordinating
 from tests.support.services import serving, until
 

@@ -15,12 +15,12 @@ import pytest
 import trustme
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.coordinator.commands import saga_journals
+from syncpoint.coordinator.cli.commands import saga_journals
 from syncpoint.coordinator.config import ServerConfig
-from syncpoint.coordinator.lra import codec, rules
-from syncpoint.coordinator.lra.addresses import MAX_LINK_BYTES
+from syncpoint.coordinator.lra import journal, rules
+from syncpoint.coordinator.lra.allowlist import MAX_LINK_BYTES
 from syncpoint.coordinator.lra.journal import LRAJournalState
-from syncpoint.coordinator.lra.keeper import parse_run_id
+from syncpoint.coordinator.lra.manager import parse_run_id
 from syncpoint.coordinator.lra.model import (
     LRAOutcome,
     LRAParticipantState,
@@ -29,12 +29,12 @@ from syncpoint.coordinator.lra.model import (
     ParticipantJoined,
     ParticipantResponded,
 )
-from syncpoint.coordinator.server.access.surroundings import check_serve_config
+from syncpoint.coordinator.server.access.check import check_serve_config
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from syncpoint.participants.lra.tls import create_tls_context
-from syncpoint.participants.lra.wire import Links, ParticipantStatus
-from syncpoint.saga.intervening import cancel
+from syncpoint.saga.core.interventions import cancel
 from tests.support.encryption import OLD_KEY, aes_codec
 from tests.support.lra import BASE, Coordinating, Participants, coordinating
 from tests.support.services import serving, until
@@ -287,7 +287,7 @@ async def test_work_is_linear_in_participants(
 
         return count
 
-    monkeypatch.setattr(codec, "decode", counting(codec.decode))
+    monkeypatch.setattr(journal, "decode", counting(journal.decode))
     monkeypatch.setattr(LRAParticipantState, "has_ended", counting(LRAParticipantState.has_ended))
     reader, costs = lras.token(Role.READER), []
     for size in (20, 80):

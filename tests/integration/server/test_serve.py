@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from syncpoint.coordinator.commands.demo.crash import kill_at
-from syncpoint.coordinator.commands.demo.transfer import BETWEEN_COMMITS
+from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
+from syncpoint._demo.kill import kill_at
 from tests.support.daemon import Daemon, daemon
 from tests.support.left import leave
 from tests.support.postgres import query

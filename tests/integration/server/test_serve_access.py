@@ -17,10 +17,10 @@ import httpx
 import pytest
 import trustme
 
-from syncpoint.coordinator.server.access import limits, patience
+from syncpoint.coordinator.server.access import http_protocol, limits
+from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.listening import listen
-from syncpoint.coordinator.server.principal import Role
+from syncpoint.coordinator.server.listener import listen
 from tests.support.daemon import SECONDS_MAX, Daemon, daemon
 from tests.support.visiting import House
 
@@ -113,7 +113,7 @@ async def test_who_sends_slowly_is_not_waited_for(
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(head + b"\r\n")
         await reader.readuntil(b"alive\n")
-        monkeypatch.setattr(patience, "HEADER_TIMEOUT", 0.1)
+        monkeypatch.setattr(http_protocol, "HEADER_TIMEOUT", 0.1)
         writer.write(head)
         assert await end_of(reader) == b""
         writer.close()

@@ -137,7 +137,7 @@ def test_the_unit_for_systemd_starts_what_is_there(
 
 def test_the_other_commands_need_none_of_its_packages() -> None:
     code = (
-        "import sys, syncpoint.coordinator.cli, syncpoint.coordinator.commands.recover\n"
+        "import sys, syncpoint.coordinator.cli, syncpoint.coordinator.cli.commands.recover\n"
         "print(*{'uvicorn', 'starlette', 'prometheus_client'} & sys.modules.keys())"
     )
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

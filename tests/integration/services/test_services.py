@@ -11,7 +11,7 @@ import pytest
 from psycopg import AsyncConnection
 
 from syncpoint import Coordinator, LockLost, TransactionAborted, TransactionError
-from syncpoint.coordinator.locks import taking
+from syncpoint.coordinator.locks import acquire
 from syncpoint.http import Services
 from syncpoint.participants.http import participant
 from syncpoint.participants.http.messages import SECOND_PHASE_PATH
@@ -289,7 +289,7 @@ async def test_a_service_refuses_a_caller_that_has_lost_its_lock(shop: Shop) -> 
     with pytest.raises(LockLost):
         async with shop.coordinator.lock("stock 17, é") as lock:
             held = lock._held["stock 17, é"]
-            await taking.try_release(shop.coordinator.engine().log, "stock 17, é", held)
+            await acquire.try_release(shop.coordinator.engine().log, "stock 17, é", held)
             assert (await shop.call()).status_code == 409, "also outside of a transaction"
             with pytest.raises(TransactionAborted, match="another holder"):
                 async with shop.coordinator.transaction():

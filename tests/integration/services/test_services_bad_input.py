@@ -16,7 +16,7 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import LogId, TransactionId, id_floor
 from syncpoint.coordinator.participant import Level
 from syncpoint.http import Services
-from syncpoint.participants.http.called import MAX_RESPONSE_BYTES
+from syncpoint.participants.http.handler import MAX_RESPONSE_BYTES
 from syncpoint.participants.http.messages import (
     CALL_HEADER,
     CallMessage,

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.embedded.server import free_ports
+from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.http import Services
 from tests.support.postgres import gids, query
 from tests.support.services import SECRET, SETTINGS, until

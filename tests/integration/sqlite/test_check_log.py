@@ -16,8 +16,8 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import Incident, Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.sqlite import SQLiteLog, inspection
-from syncpoint.coordinator.log.sqlite.inspection import check_log
+from syncpoint.coordinator.log.sqlite import SQLiteLog, check
+from syncpoint.coordinator.log.sqlite.check import check_log
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -201,14 +201,14 @@ async def test_rights_that_are_missing(tmp_path: Path) -> None:
 def test_a_disk_that_is_nearly_full(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert look(path)["space"].level is OK
     free = int(look(path)["space"].message.partition(" ")[0])
-    monkeypatch.setattr(inspection, "RECOMMENDED_FREE_MEGABYTES", free * 2)
+    monkeypatch.setattr(check, "RECOMMENDED_FREE_MEGABYTES", free * 2)
     assert look(path)["space"].level is NOTE
-    monkeypatch.setattr(inspection, "MIN_FREE_MEGABYTES", free * 2)
+    monkeypatch.setattr(check, "MIN_FREE_MEGABYTES", free * 2)
     assert wrong(look(path)) == {"space"}
 
 
 def test_file_systems_that_do_not_keep_a_log(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inspection, "find_file_system_type", lambda path, mounts: "tmpfs")
+    monkeypatch.setattr(check, "find_file_system_type", lambda path, mounts: "tmpfs")
     assert look(path)["place"].level is NOTE and "in memory" in look(path)["place"].message
-    monkeypatch.setattr(inspection, "network_file_system", lambda path: "nfs4")
+    monkeypatch.setattr(check, "network_file_system", lambda path: "nfs4")
     assert wrong(look(path)) == {"place"} and "nfs4" in look(path)["place"].message

@@ -16,7 +16,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.sqlite import backup, copying, schema
+from syncpoint.coordinator.log.sqlite import backup, file_copy, schema
 from syncpoint.coordinator.log.sqlite.backup import back_up
 from tests.crash.sqlite_process import transaction_id
 from tests.crash.test_sqlite_crash import Process
@@ -151,7 +151,7 @@ def test_services_go_on_while_it_is_made_and_it_is_of_one_moment(
 ) -> None:
     make(path, commits=600)
     identity = identity_of(path)
-    monkeypatch.setattr(copying, "PAGES_PER_STEP", 1)
+    monkeypatch.setattr(file_copy, "PAGES_PER_STEP", 1)
     with Process("endless", path, 0) as process:
         before = {int(process.line().split()[0]) for _ in range(30)}
         meanwhile: list[int] = []
@@ -191,7 +191,7 @@ def test_ctrl_c_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     make(path)
-    monkeypatch.setattr(copying, "PAGES_PER_STEP", 2)
+    monkeypatch.setattr(file_copy, "PAGES_PER_STEP", 2)
     if force:
         target.write_bytes(b"the former backup")
     with pytest.raises(KeyboardInterrupt):
@@ -281,12 +281,12 @@ def test_another_file_that_appears_meanwhile_is_not_replaced(path: Path, target:
     def progress(done: int, of: int) -> None:
         target.write_bytes(b"another backup")
 
-    copying_at_once, copying.PAGES_PER_STEP = copying.PAGES_PER_STEP, 2
+    copying_at_once, file_copy.PAGES_PER_STEP = file_copy.PAGES_PER_STEP, 2
     try:
         with pytest.raises(ConfigurationError, match=os.strerror(errno.EEXIST)):
             back_up(path, target, force=False, progress=progress)
     finally:
-        copying.PAGES_PER_STEP = copying_at_once
+        file_copy.PAGES_PER_STEP = copying_at_once
     assert target.read_bytes() == b"another backup"
 
 

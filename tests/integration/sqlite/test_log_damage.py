@@ -14,6 +14,9 @@ import apsw
 import pytest
 
 from syncpoint import Coordinator, Settings
+from syncpoint.coordinator.admin.collect import take_snapshot
+from syncpoint.coordinator.admin.history import iter_all_views
+from syncpoint.coordinator.admin.snapshot import TransactionViewState
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (
@@ -33,9 +36,6 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.coordinator.operating.finished import iter_all_views
-from syncpoint.coordinator.operating.looking import take_snapshot
-from syncpoint.coordinator.operating.picture import TransactionViewState
 from syncpoint.participants.memory import Memory, MemoryStore
 from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, Place, stands
 from tests.integration.sqlite.log_files import above_all, ask, edit, make, with_log

@@ -12,7 +12,7 @@ import pytest
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.sqlite import SQLiteLog, restore
-from syncpoint.coordinator.log.sqlite.inspection import check_log
+from syncpoint.coordinator.log.sqlite.check import check_log
 from syncpoint.coordinator.log.sqlite.mounts import find_file_system_type, find_mount
 from syncpoint.coordinator.model import id_floor, id_time_ms
 from syncpoint.coordinator.participant import Level

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, Settings
+from syncpoint._demo.apps.transfer import MOVE, SlowPostgreSQL
 from syncpoint.coordinator import config
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands.demo.transfer import MOVE, SlowPostgreSQL
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
 from tests.support.copies import once_at

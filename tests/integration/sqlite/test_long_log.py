@@ -10,9 +10,9 @@ from typing import Any
 import apsw
 import pytest
 
+from syncpoint._bench.log.prefill import prefill_log
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.commands import list_transactions
-from syncpoint.coordinator.commands.bench.old_log import prefill_log
+from syncpoint.coordinator.cli.commands import list_transactions
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable, Sagas
-from syncpoint.coordinator.commands.log_store import restored
+from syncpoint.coordinator.cli.log_store import restored
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.locks.rules import build_renewal, ticket_after
@@ -17,7 +17,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_ms
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.forgetting import purge_sagas
+from syncpoint.saga.journal.retention import purge_sagas
 from tests.integration.stores.test_locks_on_logs import LOGS
 
 DAY_MS = 86_400_000

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from syncpoint.coordinator.embedded.server import EmbeddedCluster
+from syncpoint.coordinator.embedded.process import EmbeddedCluster
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal

@@ -12,12 +12,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trustme
 
-from syncpoint.coordinator.consul.agents import MAX_CONNECTIONS
-from syncpoint.coordinator.consul.client import MAX_CONCURRENT_TRANSACTIONS, ConsulStore
-from syncpoint.coordinator.consul.place import ConsulURL
-from syncpoint.coordinator.embedded.server import free_ports
+from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.shared.layout import is_present
+from syncpoint.coordinator.log.kv.keyspace import is_present
+from syncpoint.coordinator.stores.consul.agents import MAX_CONNECTIONS
+from syncpoint.coordinator.stores.consul.client import MAX_CONCURRENT_TRANSACTIONS, ConsulStore
+from syncpoint.coordinator.stores.consul.url import ConsulURL
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.consul import EmbeddedConsul
 from tests.support.etcd import new_prefix

@@ -8,10 +8,10 @@ import pytest
 
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.shared import backlog, id_count, saga_ids
+from syncpoint.coordinator.log.kv import backlog, tombstone_count, tombstones
 from syncpoint.coordinator.model import id_floor
-from syncpoint.coordinator.paxos import statements
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
+from syncpoint.coordinator.stores.paxos import sql
 from tests.conformance.journal_suite import ended, opened
 from tests.conformance.journal_suite_commits import keep
 from tests.conformance.log_suite import Place
@@ -112,7 +112,7 @@ async def test_claim_pages_are_in_order_with_and_without_slashes(place):
 
 @pytest.mark.parametrize("store", ["paxos"])
 async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch):
-    monkeypatch.setattr(statements, "MAX_TRIM_ROWS", 10)
+    monkeypatch.setattr(sql, "MAX_TRIM_ROWS", 10)
     log = await place.open()
     for slot in range(8):
         puts = (Put(log.layout.metadata.key(b"%d %d" % (slot, row)), b"") for row in range(20))
@@ -125,9 +125,9 @@ async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch
 
 
 async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
-    monkeypatch.setattr(saga_ids, "MAX_TOMBSTONES", 10)
-    monkeypatch.setattr(id_count, "SEGMENT_SIZE", 4)
-    monkeypatch.setattr(id_count, "COUNT_PAGE_SIZE", 2)
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
+    monkeypatch.setattr(tombstone_count, "SEGMENT_SIZE", 4)
+    monkeypatch.setattr(tombstone_count, "COUNT_PAGE_SIZE", 2)
     shelf = Shelf()
     place = Place(lambda: OptimisticLog(shelf))
     logs = [await opened(place), await opened(place)]

@@ -10,9 +10,9 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.log.shared import orphans
+from syncpoint.coordinator.log.kv import orphans
 from syncpoint.coordinator.model import Claim, Decision, Verdict
-from syncpoint.coordinator.stores.parts import INLINE
+from syncpoint.coordinator.stores.chunked import INLINE
 from tests.conformance.journal_suite import opened, started
 from tests.conformance.log_suite import Place
 from tests.support.clusters import shared_log

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, LockTimeout
-from syncpoint.coordinator.operating.locks import list_held_locks
+from syncpoint.coordinator.admin.locks import list_held_locks
 from tests.support.etcd import new_prefix
 from tests.support.lock_holder import NAME, Resource
 from tests.support.pausing import stands_still

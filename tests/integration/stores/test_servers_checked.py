@@ -6,14 +6,17 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log import consul as of_consul
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.consul import inspection as of_consul
-from syncpoint.coordinator.log.zookeeper import inspection as of_zookeeper
+from syncpoint.coordinator.log import zookeeper as of_zookeeper
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
-from syncpoint.coordinator.zookeeper.messages import ZooKeeperOperation
-from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
-from syncpoint.coordinator.zookeeper.status import ZooKeeperStatus, parse_status
+from syncpoint.coordinator.stores.zookeeper.client import (
+    ZooKeeperStatus,
+    ZooKeeperStore,
+    parse_status,
+)
+from syncpoint.coordinator.stores.zookeeper.messages import ZooKeeperOperation
+from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from tests.support.consul import EmbeddedConsul
 from tests.support.etcd import new_prefix
 from tests.support.zookeeper import EmbeddedZooKeeper

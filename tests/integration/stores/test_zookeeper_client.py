@@ -11,9 +11,9 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
-from syncpoint.coordinator.zookeeper import messages
-from syncpoint.coordinator.zookeeper.client import ZooKeeperStore
-from syncpoint.coordinator.zookeeper.place import ZooKeeperURL
+from syncpoint.coordinator.stores.zookeeper import messages
+from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
+from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from tests.support.etcd import new_prefix
 
 

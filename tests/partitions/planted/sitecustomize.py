@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.log.shared.log import KeyValueLog
+from syncpoint.coordinator.log.kv.log import KeyValueLog
 from syncpoint.postgres import PostgreSQL
 
 SLOW_SECONDS = 2.5

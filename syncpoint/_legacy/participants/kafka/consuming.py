@@ -2,4 +2,4 @@
 
 from syncpoint.former import alias_module
 
-alias_module(__name__, "syncpoint.participants.kafka.consuming")
+alias_module(__name__, "syncpoint.participants.kafka.consumer")

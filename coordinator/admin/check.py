@@ -1,0 +1,173 @@
+"""Check the configuration of every participant and of the decision log.
+
+Used by `syncpoint check` and the dashboard. The log is neither opened nor joined and nothing is
+modified, so the checks can run alongside services or before the first one starts. Participants are
+checked concurrently and independently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import msgspec
+
+from syncpoint.saga import Sagas
+
+from ..barrier import BarrierProvider
+from ..config import Settings
+from ..coordinator import Coordinator
+from ..engine.engine import generate_member_id
+from ..engine.participants import ensure_distinct_resource
+from ..errors import ConfigurationError, one_line
+from ..log import open_log
+from ..log.base import Log
+from ..model import LogId, LogLocation
+from ..participant import (
+    Checkable,
+    CheckableLog,
+    Finding,
+    Level,
+    LogCheck,
+    LoggingLastResource,
+    Participant,
+    ParticipantBinding,
+)
+
+
+class CheckResult(msgspec.Struct, frozen=True):
+    """The findings for one participant or the decision log."""
+
+    name: str
+    findings: Sequence[Finding]
+
+
+class CheckReport(msgspec.Struct, frozen=True):
+    """The results of all checks. `daemon` covers `[serve]`, if the caller has loaded it."""
+
+    log: CheckResult
+    participants: Sequence[CheckResult]
+    daemon: CheckResult | None = None
+
+    def count(self, level: Level) -> int:
+        return sum(finding.level is level for result in self.all for finding in result.findings)
+
+    @property
+    def all(self) -> Sequence[CheckResult]:
+        return (self.log, *self.participants, *([self.daemon] if self.daemon else ()))
+
+
+async def run_checks(coordinator: Coordinator) -> CheckReport:
+    """Check the log and all participants. The coordinator need not be open."""
+    log, _ = open_log(coordinator.log_url)
+    log_check = await _check_log(log, coordinator.settings)
+    identity_findings: dict[str, list[Finding]] = {}
+    if coordinator.is_closed:  # an open coordinator has already compared them
+        binding = ParticipantBinding(
+            log_check.log or LogId("0" * 16), generate_member_id(), coordinator.cluster
+        )
+        identity_findings = await _compare_identities(coordinator, binding, log_check.home)
+    barrier_names = _barrier_participants(coordinator)
+    checks = [
+        _check_participant(
+            item, log_check.log, coordinator.settings, has_barriers=item.name in barrier_names
+        )
+        for item in coordinator.participants
+    ]
+    results = [
+        CheckResult(item.name, [*item.findings, *identity_findings.get(item.name, ())])
+        for item in await asyncio.gather(*checks)
+    ]
+    return CheckReport(CheckResult("decision log", log_check.findings), results)
+
+
+async def _compare_identities(
+    coordinator: Coordinator, binding: ParticipantBinding, log_location: LogLocation | None
+) -> dict[str, list[Finding]]:
+    """Return findings for participants that share a resource with an earlier one or the log."""
+    timeout, participants = coordinator.settings.scan_timeout, coordinator.participants
+    identities = (_read_identity(member, binding, timeout) for member in participants)
+    by_identity: dict[str, list[Participant]] = {}
+    findings: dict[str, list[Finding]] = {member.name: [] for member in participants}
+    try:
+        for participant, identity in zip(
+            participants, await asyncio.gather(*identities), strict=True
+        ):
+            others = by_identity.setdefault(identity, [])
+            try:
+                await ensure_distinct_resource(participant, others if identity else (), identity)
+            except ConfigurationError as error:
+                message, _, fix = str(error).partition(". Fix: ")
+                findings[participant.name].append(
+                    Finding("identity", Level.MUST_CHANGE, message, fix)
+                )
+            others.append(participant)
+            if (
+                log_location
+                and isinstance(participant, LoggingLastResource)
+                and identity == log_location.identity
+            ):
+                findings[participant.name].append(
+                    await _check_colocated_log(participant, log_location)
+                )
+    finally:
+        await asyncio.gather(*(member.close() for member in participants), return_exceptions=True)
+    return findings
+
+
+async def _check_colocated_log(
+    participant: LoggingLastResource, log_location: LogLocation
+) -> Finding:
+    if await participant.may_carry(log_location):
+        message = "the decision log is in this database: its own commits record the decisions"
+        return Finding("decision log", Level.OK, message)
+    message = (
+        "the decision log is in this database, but its commits cannot record the decisions, which "
+        "would save a write and a prepared branch each time"
+    )
+    fix = "grant its role write access: run `syncpoint log create --role ROLE` as a privileged role"
+    return Finding("decision log", Level.NOTE, message, fix)
+
+
+async def _read_identity(
+    participant: Participant, binding: ParticipantBinding, timeout: float
+) -> str:
+    """Open a participant to get its resource identity; return an empty string on failure."""
+    try:
+        async with asyncio.timeout(timeout):
+            return await participant.open(binding)
+    except Exception:
+        return ""  # the participant's own check reports the cause
+
+
+def _barrier_participants(coordinator: Coordinator) -> set[str]:
+    """Return the names of the participants that saga steps use as a barrier."""
+    sagas = [item for item in coordinator.companions if isinstance(item, Sagas)]
+    barriers = [step.options.barrier for item in sagas for step in item.steps.values()]
+    return {item.name for item in barriers if item is not None}
+
+
+async def _check_log(log: Log, settings: Settings) -> LogCheck:
+    if isinstance(log, CheckableLog):
+        return await log.check(settings)
+    return LogCheck(None, [_no_check_finding()])
+
+
+async def _check_participant(
+    participant: Participant, log: LogId | None, settings: Settings, *, has_barriers: bool
+) -> CheckResult:
+    if not isinstance(participant, Checkable):
+        return CheckResult(participant.name, [_no_check_finding()])
+    try:
+        findings = [*await participant.check(log, settings)]
+        if has_barriers and isinstance(participant, BarrierProvider):
+            findings += filter(None, [await participant.barriers.check()])
+    except Exception as error:
+        message = f"the check itself failed with {type(error).__name__}: {one_line(error)}"
+        fix = "report it to the author of the adapter"
+        findings = [Finding("check", Level.MUST_CHANGE, message, fix)]
+    return CheckResult(participant.name, findings)
+
+
+def _no_check_finding() -> Finding:
+    return Finding("check", Level.NOTE, "this kind has no check: nothing is known of its settings")

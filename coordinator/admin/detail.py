@@ -1,0 +1,249 @@
+"""Full details of one transaction: its log record and the state of each branch at its resource.
+
+Used by `syncpoint show` and the dashboard. Nothing is modified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from ..coordinator import Coordinator
+from ..engine.engine import TransactionEngine
+from ..errors import ConfigurationError, one_line
+from ..log.base import DecisionRecord, Word
+from ..model import Branch, BranchId, Status, TransactionId, parse_transaction_id
+from ..participant import (
+    BlockedSession,
+    BlockedSessionReporter,
+    BranchStateReporter,
+    ResourceBranchState,
+)
+from ..transaction.fingerprint_codec import split_attachment
+from .collect import take_snapshot
+from .next_action import NextTransactionAction, predict_next_action
+from .snapshot import BranchView, ClusterSnapshot, TransactionView
+
+
+class BranchDetail(msgspec.Struct, frozen=True):
+    """One branch: `recorded` is its state in the log, and `holds` its state at the participant.
+
+    `details` is further resource-specific information; see `ResourceBranchState`.
+    """
+
+    participant: str
+    branch: str
+    recorded: str
+    holds: str
+    evidence: str
+    details: dict[str, str]
+
+
+class BlockedSessionDetail(BlockedSession, frozen=True, kw_only=True):
+    """A database session that is blocked by one of a transaction's branches."""
+
+    participant: str
+
+
+class WaiterReport(msgspec.Struct):
+    """The sessions blocked by a transaction, as reported by the `asked` participants.
+
+    `unknown` maps participants that could not report to the reason.
+    """
+
+    asked: set[str] = msgspec.field(default_factory=set)
+    waiters: list[BlockedSessionDetail] = msgspec.field(default_factory=list)
+    unknown: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+class HoldingsReport(msgspec.Struct):
+    """Branch states as reported by the resources; `unknown` maps failed queries to the reason."""
+
+    holdings: dict[BranchId, ResourceBranchState] = msgspec.field(default_factory=dict)
+    unknown: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+class ParticipantReports(msgspec.Struct, frozen=True):
+    """The diagnostics collected from a transaction's participants."""
+
+    waiting: WaiterReport = msgspec.field(default_factory=WaiterReport)
+    told: HoldingsReport = msgspec.field(default_factory=HoldingsReport)
+
+
+class TransactionDetail(msgspec.Struct, frozen=True):
+    """Full details of a transaction. `decision` is the decision in the log, or "nothing"."""
+
+    view: TransactionView
+    decision: str
+    attachment_bytes: int
+    branches: list[BranchDetail]
+    answers: ParticipantReports
+    words: list[Word]
+    next: NextTransactionAction
+
+
+def parse_id(text: str) -> TransactionId:
+    """Parse a transaction id given by an operator, or raise `ConfigurationError`."""
+    try:
+        return parse_transaction_id(text)
+    except ValueError as error:
+        raise ConfigurationError(f"{error}; `syncpoint list --all` shows the ids") from error
+
+
+class TransactionLookup(msgspec.Struct, frozen=True):
+    """Result of a lookup. If `detail` is None, the transaction is unknown and `status` says why."""
+
+    snapshot: ClusterSnapshot
+    detail: TransactionDetail | None
+    status: Status | None = None
+
+
+async def describe_transaction(
+    coordinator: Coordinator, transaction: TransactionId
+) -> TransactionLookup:
+    """Collect a transaction's details from an open coordinator, or raise `LogUnavailable`."""
+    snapshot = await take_snapshot(coordinator, only=transaction)
+    view = snapshot.view(transaction)
+    if view is None:
+        return TransactionLookup(snapshot, None, await coordinator.status(transaction))
+    held = snapshot.held.get(transaction, ())
+    record = snapshot.records.get(transaction)
+    named = () if record is None else record.decision.named
+    # Prefer the record's branches, which carry their tokens.
+    branches = {branch.id: branch for branch in (*held, *named)}
+    engine = coordinator.engine()
+    waiting = await _query_waiters(engine, held)
+    reports = ParticipantReports(waiting, await _query_holdings(engine, branches.values()))
+    # Abort is not presumed for a prepared branch older than the log's horizon.
+    forgotten = (
+        record is None
+        and not view.why_unreadable
+        and await coordinator.status(transaction) is Status.FORGOTTEN
+    )
+    next_action = predict_next_action(
+        view, record, snapshot, coordinator.settings, forgotten=forgotten
+    )
+    return TransactionLookup(snapshot, _build_detail(view, snapshot, reports, next_action))
+
+
+def explain_missing(status: Status | None) -> str:
+    """Explain why nothing is known about a transaction id."""
+    if status is Status.FORGOTTEN:
+        return "it is older than what the log keeps, and no participant holds a branch of it"
+    return (
+        "nothing is recorded and nothing prepared, so it has not begun, is younger than a second, "
+        "or ended without needing a record"
+    )
+
+
+async def _query_holdings(
+    engine: TransactionEngine, branches: Collection[Branch]
+) -> HoldingsReport:
+    report = HoldingsReport()
+    names = {branch.participant for branch in branches} & engine.participants.keys()
+    for name in sorted(names):
+        participant = engine.participants[name]
+        if not isinstance(participant, BranchStateReporter):
+            continue
+        try:
+            holdings = await participant.holdings([b for b in branches if b.participant == name])
+        except Exception as error:
+            report.unknown[name] = one_line(error) or type(error).__name__
+            continue
+        report.holdings |= {holding.branch: holding for holding in holdings}
+    return report
+
+
+async def _query_waiters(engine: TransactionEngine, held: Sequence[Branch]) -> WaiterReport:
+    waiting = WaiterReport()
+    for name in sorted({branch.participant for branch in held}):
+        participant = engine.participants[name]
+        if not isinstance(participant, BlockedSessionReporter):
+            if not isinstance(participant, BranchStateReporter):
+                waiting.unknown[name] = "it cannot tell"
+            continue
+        waiting.asked.add(name)
+        try:
+            waiters = await participant.waiting([item for item in held if item.participant == name])
+        except Exception as error:
+            waiting.unknown[name] = one_line(error) or type(error).__name__
+            continue
+        waiting.waiters += [
+            BlockedSessionDetail(**msgspec.structs.asdict(item), participant=name)
+            for item in waiters
+        ]
+    return waiting
+
+
+def _build_detail(
+    view: TransactionView,
+    snapshot: ClusterSnapshot,
+    reports: ParticipantReports,
+    next_action: NextTransactionAction,
+) -> TransactionDetail:
+    record = snapshot.records.get(view.transaction)
+    acknowledged = snapshot.acknowledged(view.transaction)
+    branches = []
+    for branch in view.branches:
+        holding = reports.told.holdings.get(BranchId(branch.branch))
+        branches.append(
+            BranchDetail(
+                branch.participant,
+                branch.branch,
+                "unreadable"
+                if view.why_unreadable
+                else _recorded_state(branch, record, acknowledged),
+                _resource_state(branch, snapshot, view, reports)
+                if holding is None
+                else holding.state,
+                branch.evidence,
+                {} if holding is None else dict(holding.details),
+            )
+        )
+    fallback = "unreadable" if view.why_unreadable else "nothing"
+    return TransactionDetail(
+        view,
+        fallback if record is None else _format_decision(record),
+        0 if record is None else len(split_attachment(record.attachment)[0]),
+        branches,
+        reports,
+        snapshot.decisions.get(view.transaction, []),
+        next_action,
+    )
+
+
+def _format_decision(record: DecisionRecord) -> str:
+    verdict = str(record.decision.verdict)
+    return f"{verdict}, answered {record.answer}" if record.answer else verdict
+
+
+def _recorded_state(
+    branch: BranchView, record: DecisionRecord | None, acknowledged: Collection[str]
+) -> str:
+    if record is None:
+        return "nothing"
+    if all(branch.branch != recorded.id for recorded in record.decision.named):
+        return "not named"
+    if branch.branch not in record.ended:
+        return "to be ended"
+    return "acknowledged" if branch.branch in acknowledged else "ended"
+
+
+def _resource_state(
+    branch: BranchView,
+    snapshot: ClusterSnapshot,
+    view: TransactionView,
+    reports: ParticipantReports,
+) -> str:
+    """Describe a branch's state at a resource that did not report one itself."""
+    held = snapshot.held.get(view.transaction, ())
+    if any(branch.branch == held_branch.id for held_branch in held):
+        return "open" if branch.participant in reports.told.unknown else "prepared"
+    if branch.participant in snapshot.unreachable:
+        return "unknown: unreachable"
+    if branch.participant not in snapshot.configured:
+        return "unknown: not configured"
+    if branch.state in ("working", "undecided"):
+        return f"unknown: {branch.state}"
+    return "nothing prepared"

@@ -1,0 +1,222 @@
+"""Operator views of sagas: their state, and the actions available for them.
+
+Used by `syncpoint sagas` and the dashboard. Only the decision log is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from syncpoint.saga.child_sagas.relatives import Relative, find_children, find_parent
+from syncpoint.saga.core.interventions import cancel, compensate, resume
+from syncpoint.saga.core.model import JournalEntry, SagaState
+from syncpoint.saga.core.service import ServiceIdentity
+from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.core.timeline import ENCODED_NOTICE, Timeline, read_timeline
+from syncpoint.saga.journal import store
+
+from ..engine.engine import now_ms
+from ..errors import PayloadCodecError, TransactionError
+from ..log.journal import Journal, SagaRun
+from ..lra.journal import LRAStore, is_lra
+from ..lra.skip import list_failing_participants
+from ..lra.timeline import read_lra_timeline
+from ..members.base import Heartbeat
+from ..model import MemberId, TransactionId, id_time_ms
+from ..runtime.payloads import is_encoded
+
+RUN_PAGE_SIZE = 500
+MAX_CONCURRENT_READS = 20
+PARKED = "parked"
+"""Filter value, in addition to the saga states, for sagas that need an operator."""
+FINAL_STATES = (SagaState.COMPLETED, SagaState.COMPENSATED, SagaState.FAILED_TO_COMPENSATE)
+
+
+class SagaReader(msgspec.Struct, frozen=True):
+    """The saga journals of an open log, with the live members."""
+
+    journal: Journal
+    alive: Mapping[MemberId, Heartbeat]
+
+    async def entries(self, run: SagaRun) -> list[JournalEntry]:
+        """Read a run's whole journal; raise `ValueError` if an entry is unreadable."""
+        return await store.read_entries(self.journal, run.start.run)
+
+    async def line(self, run: SagaRun) -> Timeline:
+        """Return the timeline of a saga or an LRA; raise `ValueError` if it is unreadable."""
+        if is_lra(run.start):
+            return read_lra_timeline(await LRAStore(self.journal).entries(run.start.run))
+        with suppress(PayloadCodecError):
+            if not is_encoded(run.start.body):
+                return read_timeline(await self.entries(run))
+        outline = await store.read_outline(self.journal, run.start.run)
+        return Timeline(
+            outline.state or SagaState.RUNNING,
+            owner=outline.owner or "",
+            ended_ms=outline.ended_ms,
+            parked=ENCODED_NOTICE if outline.is_parked else "",
+            encoded=True,
+        )
+
+
+class SagaView(msgspec.Struct, frozen=True):
+    """Summary of a saga.
+
+    `doing` lists its running steps and compensations or, if there are none, what it waits for.
+    `awaits` names the awaited events, and `until_ms` is when it continues by itself. `parked` is
+    why it needs an operator. `progress` is the value that it has published. `waits_for` names its
+    service while none of that service's processes is running it.
+    """
+
+    saga: str
+    run: str
+    function: str
+    state: str
+    age_seconds: float
+    owner: str
+    owner_alive: bool
+    doing: list[str]
+    parked: str
+    cause: str
+    waits_for: str = ""
+    awaits: list[str] = []
+    until_ms: int | None = None
+    progress: Any = None
+
+    def is_in(self, state: str) -> bool:
+        """Return whether the saga matches a state filter.
+
+        A parked saga matches only `parked` and, if that is its state, `FAILED_TO_COMPENSATE`.
+        """
+        if self.parked and state != SagaState.FAILED_TO_COMPENSATE:
+            return state == PARKED
+        return state == self.state
+
+
+class SagaChoice(msgspec.Struct, frozen=True):
+    """An action available for a saga. For `skip`, `step` identifies the compensation."""
+
+    verb: str
+    step: str = ""
+
+
+class SagaDetail(msgspec.Struct, frozen=True):
+    """Full details of a saga, with the available actions in `choices`.
+
+    `service` is the owning service, if recorded. `waits_for` is as in `SagaView`.
+    """
+
+    run: SagaRun
+    owner_alive: bool
+    line: Timeline
+    choices: list[SagaChoice]
+    service: ServiceIdentity | None
+    waits_for: str
+    parent: Relative | None = None
+    children: list[Relative] = []
+
+    @property
+    def began_ms(self) -> int:
+        return id_time_ms(TransactionId(self.run.start.run))
+
+
+async def iter_runs(reader: SagaReader, *, include_ended: bool) -> AsyncIterator[SagaRun]:
+    """Yield saga runs in start order."""
+    after = None
+    while True:
+        page = await reader.journal.sagas(after, RUN_PAGE_SIZE, unended_only=not include_ended)
+        for run in page.runs:
+            yield run
+        after = page.after
+        if after is None:
+            return
+
+
+async def iter_saga_views(
+    reader: SagaReader,
+    *,
+    include_ended: bool,
+    predicate: Callable[[SagaRun], bool] = lambda run: True,
+) -> AsyncIterator[SagaView]:
+    """Yield a view of each run in start order, reading journals in batches on demand."""
+    runs: list[SagaRun] = []
+    async for run in iter_runs(reader, include_ended=include_ended):
+        if not predicate(run):
+            continue
+        runs.append(run)
+        if len(runs) == MAX_CONCURRENT_READS:
+            for view in await asyncio.gather(
+                *(build_saga_view(reader, pending) for pending in runs)
+            ):
+                yield view
+            runs = []
+    for view in await asyncio.gather(*(build_saga_view(reader, pending) for pending in runs)):
+        yield view
+
+
+async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
+    """Build a saga's view from its journal. An unreadable journal is reported as parked."""
+    try:
+        timeline = await reader.line(run)
+    except (ValueError, TransactionError) as error:
+        timeline = Timeline(parked=f"its journal cannot be read: {error}")
+    return SagaView(
+        run.start.saga,
+        run.start.run,
+        run.start.definition,
+        timeline.state,
+        max(now_ms() - id_time_ms(TransactionId(run.start.run)), 0) / 1000,
+        timeline.owner,
+        timeline.owner in reader.alive,
+        timeline.doing(),
+        timeline.parked,
+        timeline.cause,
+        _awaited_service(reader, run, timeline),
+        timeline.awaits,
+        timeline.until_ms,
+        timeline.progress,
+    )
+
+
+def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
+    service = store.get_service(run)
+    is_abandoned = not (timeline.ended_ms or timeline.parked or timeline.owner in reader.alive)
+    return service.display_name if service and is_abandoned else ""
+
+
+async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
+    """Return a saga's details, or None if unknown; raise `TransactionError` if it is corrupt."""
+    run = await reader.journal.find_saga(saga)
+    if run is None:
+        return None
+    try:
+        timeline = await reader.line(run)
+        entries = [] if timeline.encoded else await reader.entries(run)
+    except ValueError as error:
+        raise TransactionError(f"saga {saga} cannot be shown: {error}") from error
+    state = SagaJournalState.from_entries(entries)
+    choices = [] if timeline.encoded else list(_available_choices(state))
+    if is_lra(run.start) and not timeline.encoded:
+        failing = await list_failing_participants(reader.journal, run.start.run)
+        choices += [SagaChoice("skip", str(number)) for number in failing]
+    service = store.get_service(run)
+    is_alive, waits_for = timeline.owner in reader.alive, _awaited_service(reader, run, timeline)
+    parent = await find_parent(reader.journal, run)
+    links = list(state.children.links.values())
+    children = await find_children(reader.journal, run.start.run, links)
+    return SagaDetail(run, is_alive, timeline, choices, service, waits_for, parent, children)
+
+
+def _available_choices(state: SagaJournalState) -> Iterator[SagaChoice]:
+    for intervention in (resume, cancel, compensate):
+        if intervention(state, "", "").event is not None:
+            yield SagaChoice(intervention.__name__)
+    for step in state.steps.values():
+        is_blocked = state.cause is not None and state.children.is_blocked(step.id)
+        if (step.is_parked or is_blocked) and not step.undone:
+            yield SagaChoice("skip", step.id)

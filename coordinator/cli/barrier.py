@@ -1,0 +1,108 @@
+"""The `syncpoint barrier` command group, and helpers that create a participant's tables."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..errors import ConfigurationError
+from .options import Application, ConfigFile
+
+if TYPE_CHECKING:
+    from syncpoint.participants.postgres import PostgreSQL
+
+    from ..coordinator import Coordinator
+
+EXIT_DONE = 0
+
+barrier_app = typer.Typer(
+    name="barrier",
+    help="Create the table for saga steps that name a participant as their `barrier`.",
+    rich_markup_mode="markdown",
+)
+
+
+@barrier_app.callback()
+def barrier() -> None:
+    """Keep `create` a subcommand; Typer would otherwise collapse a group of one."""
+
+
+@barrier_app.command()
+def create(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The participant's name.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    only_print: Annotated[
+        bool,
+        typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
+    ] = False,
+) -> int:
+    """Create the table `syncpoint_barrier` in the database NAME, unless it exists.
+
+    One table serves every saga.
+    """
+    from syncpoint.participants.postgres import barrier_table
+
+    from .loader import load_coordinator
+
+    participant = get_postgres_participant(
+        load_coordinator(config, application), name, "has no barriers"
+    )
+
+    async def run(database: PostgreSQL) -> bool:
+        return await database.barriers.create()
+
+    return create_table(participant, barrier_table, run, only_print=only_print)
+
+
+def create_table(
+    participant: PostgreSQL,
+    table: ModuleType,
+    operation: Callable[[PostgreSQL], Awaitable[bool]],
+    *,
+    only_print: bool,
+) -> int:
+    """Create the table that the module `table` defines, or print its SQL; return the exit code."""
+    from .output import stdout_console
+
+    if only_print:
+        print(f"{table.CREATE};\n{table.GRANT} the_role_of_your_services;")
+        return EXIT_DONE
+    created = asyncio.run(run_with_participant(participant, operation))
+    result = "Created" if created else "Already exists:"
+    stdout_console().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
+    return EXIT_DONE
+
+
+def get_postgres_participant(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
+    """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
+    from syncpoint.participants.postgres import PostgreSQL
+
+    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
+    if participant is None:
+        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
+        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    if not isinstance(participant, PostgreSQL):
+        raise ConfigurationError(
+            f"participant {name!r} is a {type(participant).__name__}, which {limitation}: name a "
+            "PostgreSQL participant"
+        )
+    return participant
+
+
+async def run_with_participant(
+    participant: PostgreSQL, operation: Callable[[PostgreSQL], Awaitable[bool]]
+) -> bool:
+    """Open only this participant and run `operation`, even if the log or others are down."""
+    from ..coordinator import Coordinator
+
+    coordinator = Coordinator("memory:", cluster="tables", participants=[participant])
+    await coordinator.open(sweep=False)
+    try:
+        return await operation(participant)
+    finally:
+        await coordinator.close()

@@ -1,0 +1,75 @@
+"""Options of `syncpoint bench`, which `syncpoint._bench` implements."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import typer
+
+from .options import Json, requires_extra
+
+
+def bench(
+    clients: Annotated[
+        str,
+        typer.Option(metavar="N,N,…", help="Numbers of concurrent clients, each measured in turn."),
+    ] = "1,8,32,64",
+    rounds: Annotated[
+        int, typer.Option(min=1, max=1000, help="Number of rounds; the results are their medians.")
+    ] = 5,
+    seconds: Annotated[
+        float, typer.Option(min=0.05, max=3600, help="Duration of one measurement.")
+    ] = 3.0,
+    only: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME,NAME,…",
+            help="Only these parts (transfers, log, processes, growth, sagas, kafka), or some of "
+            "their cases.",
+        ),
+    ] = None,
+    finished: Annotated[
+        int,
+        typer.Option(min=1, max=100_000_000, help="Transactions in the log for the growth part."),
+    ] = 1_000_000,
+    log: Annotated[
+        Literal["sqlite", "postgresql", "etcd"],
+        typer.Option(
+            help=(
+                "postgresql: also measure a log in one of the two databases. etcd: also measure "
+                "logs in etcd with one node and with three."
+            )
+        ),
+    ] = "sqlite",
+    json: Json = False,
+) -> int:
+    """Measure transfers across two databases against hand-written baselines on the same servers.
+
+    Starts its own two servers. The baselines prepare and commit in both databases in parallel, with
+    8, 16, 32 or unlimited concurrent transfers. They keep no log and would lose money in a crash,
+    so they show the most that the databases allow. If Java 17 and Maven are installed, Narayana
+    runs the same transfers.
+
+    Further parts measure the decision log alone; several coordinators on one log; throughput and
+    memory with a million finished transactions in the log; three-step sagas against hand-written
+    loops and, if installed, DBOS; and transfers from a database to a topic on an embedded Kafka
+    broker, in each mode.
+
+    `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
+    transfers, for the log alone, and with several coordinators.
+
+    A full run takes half an hour. Ctrl-C stops it and prints the results so far.
+    `docs/performance.md` explains each figure.
+    """
+    with requires_extra("demo"):
+        from syncpoint._bench import cases, runner
+
+    return runner.run(
+        clients=cases.parse_clients(clients),
+        rounds=rounds,
+        seconds=seconds,
+        only=cases.parse_only(only, shared=log != "sqlite"),
+        log=log,
+        finished=finished,
+        as_json=json,
+    )

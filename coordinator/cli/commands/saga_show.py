@@ -1,0 +1,219 @@
+"""`syncpoint sagas show ID`: a saga's timeline and the commands available for it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import msgspec
+from rich.console import Console
+from rich.tree import Tree
+
+from syncpoint.saga.child_sagas.relatives import Relative
+from syncpoint.saga.core.protocol import DEADLINE
+from syncpoint.saga.core.timeline import StepLine, Work
+
+from ...admin.sagas import SagaChoice, SagaDetail, describe_saga
+from ...admin.snapshot import format_age
+from ...coordinator import Coordinator
+from ...engine.engine import now_ms
+from ...errors import one_line
+from ...lra.journal import extract_lra_id
+from ...sanitize import shell_quote
+from ..messages import notify
+from ..output import print_json, stdout_console
+from .saga_journals import open_journals
+
+EXIT_FOUND = 0
+EXIT_NOT_FOUND = 5
+
+MAX_VALUE_LENGTH = 200
+
+
+def run(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
+    """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
+    if print_if_exists(coordinator, saga, as_json=as_json):
+        return EXIT_FOUND
+    report_not_found(saga, as_json=as_json)
+    return EXIT_NOT_FOUND
+
+
+def print_if_exists(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
+    """Print the saga or LRA with this id. If there is none, print nothing and return False."""
+    detail = asyncio.run(_load_saga(coordinator, extract_lra_id(saga)))
+    if detail is None:
+        return False
+    if as_json:
+        print_json(_to_json(detail))
+    else:
+        _print_saga(detail, stdout_console())
+    return True
+
+
+def report_not_found(saga: str, *, as_json: bool) -> None:
+    """Report that the saga does not exist, with the possible reasons."""
+    reason = "it was never started, or has finished and was purged"
+    if as_json:
+        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NOT_FOUND})
+    notify(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
+
+
+async def _load_saga(coordinator: Coordinator, saga: str) -> SagaDetail | None:
+    async with open_journals(coordinator) as sagas:
+        return await describe_saga(sagas, saga)
+
+
+def _list_commands(detail: SagaDetail) -> list[str]:
+    """Return the commands that an operator can run for this saga."""
+    return [_format_command(detail.run.start.saga, choice) for choice in detail.choices]
+
+
+def _format_command(saga: str, choice: SagaChoice) -> str:
+    step = f" {choice.step}" if choice.step else ""
+    return f"syncpoint sagas {choice.verb} {shell_quote(saga)}{step} --reason TEXT"
+
+
+def _print_saga(detail: SagaDetail, console: Console) -> None:
+    timeline, started_ms = detail.line, detail.began_ms
+    duration = (timeline.ended_ms or now_ms()) - started_ms
+    state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
+    fields = {
+        "saga": detail.run.start.saga,
+        "function": detail.run.start.definition,
+        "run": detail.run.start.run,
+        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}",
+        "owner": f"{timeline.owner or 'none yet'}{_format_liveness(detail)}",
+        "service": detail.service.display_name if detail.service else "",
+        "parent": _describe_relative(detail.parent) if detail.parent else "",
+        "waiting for": _describe_missing_service(detail),
+        "now": ", ".join(timeline.doing())
+        if timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children
+        else "",
+        "progress": "" if timeline.progress is None else format_progress(timeline.progress),
+        "parked": one_line(timeline.parked),
+        "undo reason": one_line(timeline.cause),
+        "result": _truncate(timeline.result) if timeline.result is not None else "",
+    }
+    for name, value in fields.items():
+        if value:
+            console.print(f"{name:13} {value}", soft_wrap=True)
+    for child in detail.children:
+        console.print(f"{'child':13} {_describe_relative(child)}", soft_wrap=True)
+    _print_inputs(detail, console)
+    for command in _list_commands(detail):
+        console.print(f"{'command':13} {command}", soft_wrap=True)
+    tree = Tree(detail.run.start.definition)
+    for step in timeline.steps:
+        _add_step(tree, step, started_ms)
+    console.print(tree)
+
+
+def _describe_relative(relative: Relative) -> str:
+    details = [relative.function, relative.state, f"step {relative.step}"]
+    if relative.detached:
+        details.append("detached")
+    return f"{relative.saga} ({', '.join(filter(None, details))})"
+
+
+def _print_inputs(detail: SagaDetail, console: Console) -> None:
+    """Print the operators' interventions and the events sent to the saga."""
+    timeline, started_ms = detail.line, detail.began_ms
+    for intervention in timeline.said:
+        at = _format_offset(intervention.at_ms, started_ms)
+        label = "timed out" if intervention.by == DEADLINE else "operator"
+        text = f"{label:13} {intervention.what}, by {intervention.by} {at}: {intervention.reason}"
+        console.print(text, soft_wrap=True)
+    for event in timeline.events:
+        by = f", by {event.by}" if event.by else ""
+        description = (
+            f"{event.name} {_truncate(event.value)}{by} {_format_offset(event.at_ms, started_ms)}"
+        )
+        state = "not yet received" if event.state == "waiting" else event.state
+        reason = f": {one_line(event.error)}" if event.error else ""
+        console.print(f"{'event':13} {description}: {state}{reason}", soft_wrap=True)
+
+
+def _describe_missing_service(detail: SagaDetail) -> str:
+    """Return a hint if the saga is waiting for a process of its service."""
+    if not detail.waits_for or detail.service is None:
+        return ""
+    return (
+        "a process of its service: start one. If the service was renamed or moved, use "
+        f"Sagas(coordinator, formerly=[{detail.service.short_name!r}])"
+    )
+
+
+def _add_step(tree: Tree, step: StepLine, started_ms: int) -> None:
+    arguments = step.arguments
+    if isinstance(arguments, dict):
+        arguments = ", ".join(f"{name}={_encode_json(value)}" for name, value in arguments.items())
+    text = f"{step.name}({_truncate(arguments, quoted=False)})  {_format_timing(step, started_ms)}"
+    branch = tree.add(text)
+    _add_failures(branch, step, started_ms)
+    if step.state == "succeeded":
+        branch.add(f"returned {_truncate(step.result)}")
+    elif step.error:
+        branch.add(one_line(step.error))
+    if step.compensation is not None:
+        compensation_node = branch.add(
+            f"compensation  {_format_timing(step.compensation, started_ms)}"
+        )
+        _add_failures(compensation_node, step.compensation, started_ms)
+
+
+def _add_failures(tree: Tree, operation: Work, started_ms: int) -> None:
+    for number, failure in enumerate(operation.failures, 1):
+        at = _format_offset(failure.at_ms, started_ms)
+        tree.add(f"attempt {number} failed {at}: {one_line(failure.error)}")
+
+
+def _format_timing(operation: Work, started_ms: int) -> str:
+    duration = (
+        ""
+        if operation.ended_ms is None
+        else f" in {(operation.ended_ms - operation.began_ms) / 1000:.3f} s"
+    )
+    return f"{operation.state}{duration}, started {_format_offset(operation.began_ms, started_ms)}"
+
+
+def _format_offset(at_ms: int, started_ms: int) -> str:
+    return f"at {max(at_ms - started_ms, 0) / 1000:.3f} s"
+
+
+def _format_liveness(detail: SagaDetail) -> str:
+    if not detail.line.owner or detail.line.ended_ms is not None:
+        return ""
+    return " alive" if detail.owner_alive else " dead"
+
+
+def _encode_json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def format_progress(progress: Any) -> str:
+    """Format a saga's published progress: strings verbatim, other values as JSON."""
+    return _truncate(progress, quoted=not isinstance(progress, str))
+
+
+def _truncate(value: Any, *, quoted: bool = True) -> str:
+    text = _encode_json(value) if quoted else str(value)
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[: MAX_VALUE_LENGTH - 1]}…"
+
+
+def _to_json(detail: SagaDetail) -> dict[str, object]:
+    document: dict[str, object] = msgspec.to_builtins(detail.line)
+    start = detail.run.start
+    return {
+        "saga": start.saga,
+        "run": start.run,
+        "function": start.definition,
+        "began_ms": detail.began_ms,
+        "owner_alive": detail.owner_alive,
+        "service": detail.service.display_name if detail.service else "",
+        "waits_for": detail.waits_for,
+        "parent": msgspec.to_builtins(detail.parent),
+        "children": msgspec.to_builtins(detail.children),
+        "commands": _list_commands(detail),
+        **document,
+    }

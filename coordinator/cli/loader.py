@@ -1,0 +1,113 @@
+"""Load a command's coordinator from a configuration file (`--config`) or a module (`--app`)."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from pathlib import Path
+
+import msgspec
+
+from ..config import ServerConfig, load_serve
+from ..config import load as read_file
+from ..coordinator import Coordinator
+from ..errors import ConfigurationError
+from ..log import get_log_file
+
+DEFAULT_FILE = Path("syncpoint.toml")
+
+
+def load_coordinator(config: Path | None, application: str | None) -> Coordinator:
+    """Return the unopened coordinator, for commands that do not need the daemon's settings."""
+    if application is not None and config is not None:
+        raise ConfigurationError("both --app and a configuration file are named: give one of them")
+    return load_for_serving(config, application)[0]
+
+
+def load_with_existing_log(config: Path | None, application: str | None) -> Coordinator:
+    """Return the unopened coordinator, for commands that report on the contents of its log.
+
+    Raises:
+        ConfigurationError: The log is a missing file. A new, empty log would wrongly suggest that
+            nothing is in doubt.
+    """
+    return require_log(load_coordinator(config, application))
+
+
+def require_log(coordinator: Coordinator) -> Coordinator:
+    """Return the coordinator, or raise `ConfigurationError` if its log is a missing file."""
+    file = get_log_file(coordinator.log_url)
+    if file is not None and not file.exists():
+        raise ConfigurationError(
+            f"there is no decision log at {file}, which the setting `log` names: correct that, or "
+            "restore its backup; a new log is created by the first service that opens it"
+        )
+    return coordinator
+
+
+def load_for_serving(
+    config: Path | None, application: str | None
+) -> tuple[Coordinator, ServerConfig]:
+    """Return the unopened coordinator and the daemon's settings.
+
+    Args:
+        config: The configuration file. Defaults to SYNCPOINT_CONFIG, then ./syncpoint.toml. With
+            `application`, it supplies only the daemon's settings.
+        application: MODULE:ATTRIBUTE, imported with the working directory on the path.
+
+    Raises:
+        ConfigurationError: The file, the module or the attribute is missing or invalid.
+    """
+    if application is None:
+        parsed = read_file(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+        return _with_state_directory(
+            Coordinator.from_config(parsed), parsed.serve, parsed.path.parent
+        )
+    module_name, colon, attribute = application.partition(":")
+    if not (module_name and colon and attribute):
+        raise ConfigurationError(f"--app {application}: write it as shop.db:coordinator")
+    target = _import_application(application, module_name)
+    for part in attribute.split("."):
+        if not hasattr(target, part):
+            raise ConfigurationError(
+                f"--app {application}: there is no {part!r} in {module_name}; name the Coordinator "
+                "object that this module holds"
+            )
+        target = getattr(target, part)
+    if not isinstance(target, Coordinator):
+        raise ConfigurationError(
+            f"--app {application} is a {type(target).__name__}: name a Coordinator object"
+        )
+    return _with_state_directory(
+        target, ServerConfig() if config is None else load_serve(config), Path()
+    )
+
+
+def _with_state_directory(
+    coordinator: Coordinator, serve: ServerConfig, config_directory: Path
+) -> tuple[Coordinator, ServerConfig]:
+    """Set the default directory for tokens and the audit log: next to the log, if it is a file."""
+    if serve.folder:
+        return coordinator, serve
+    file = get_log_file(coordinator.log_url)
+    directory = config_directory / "syncpoint.access" if file is None else f"{file}.access"
+    return coordinator, msgspec.structs.replace(serve, folder=str(directory))
+
+
+def _import_application(application: str, module_name: str) -> object:
+    cwd = str(Path.cwd())
+    if cwd not in sys.path:
+        sys.path.insert(0, cwd)
+    try:
+        return importlib.import_module(module_name)
+    except Exception as error:
+        missing = error.name if isinstance(error, ModuleNotFoundError) else None
+        if missing is not None and f"{module_name}.".startswith(f"{missing}."):
+            raise ConfigurationError(
+                f"--app {application}: there is no module {missing!r}; name one that can be "
+                f"imported from {cwd} or is installed"
+            ) from error
+        raise ConfigurationError(
+            f"--app {application}: importing {module_name} raised {type(error).__name__}: {error}"
+        ) from error

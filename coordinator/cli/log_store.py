@@ -1,0 +1,241 @@
+"""`syncpoint log create`, `log copy` and `log restored`, for logs shared between machines."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..errors import ConfigurationError
+from .options import Application, ConfigFile
+
+if TYPE_CHECKING:
+    from ..log.kv.log import KeyValueLog
+    from ..log.kv.migrate import KeyCopyProgress
+    from ..log.sqlite import SQLiteLog
+    from ..stores.postgresql.url import PostgresURL
+
+_TIMEOUT = 10.0
+
+
+def create(
+    config: ConfigFile = None,
+    application: Application = None,
+    role: Annotated[
+        str, typer.Option("--role", help="Grant this database role access to the log.")
+    ] = "",
+    sql: Annotated[
+        bool, typer.Option("--sql", help="Print the script instead, for an administrator.")
+    ] = False,
+) -> int:
+    """Create the tables of a decision log in PostgreSQL, unless they exist.
+
+    A service creates them on its first start if its role may create a schema. Otherwise run this
+    once as a role that may, and pass the service's role with --role. Other logs need no tables.
+
+    For a log in several databases, this fixes the membership to the databases in its URL.
+    """
+    from ..log import open_log
+    from ..log.paxos import PaxosLog
+    from ..log.postgresql import PostgreSQLLog
+    from ..stores.paxos import sql as several
+    from ..stores.postgresql.sql import create_tables_sql
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    log, _ = open_log(load_coordinator(config, application).log_url)
+    if isinstance(log, PaxosLog):
+        if not sql:
+            asyncio.run(log.create(role))
+            stdout_console().print(
+                f"The decision log {log.location} is set up in these databases.", soft_wrap=True
+            )
+            return 0
+        script = several.create_tables_sql(log.location.schema, role)
+        print(script.rstrip())
+        return 0
+    if not isinstance(log, PostgreSQLLog):
+        stdout_console().print(
+            "This log needs no tables: the first process that opens it creates it."
+        )
+        return 0
+    script = create_tables_sql(log.location.schema, role)
+    if sql:
+        print(script.rstrip())  # unformatted, for psql
+        return 0
+    asyncio.run(_create_tables(log.location, script))
+    stdout_console().print(f"The decision log {log.location} has its tables.", soft_wrap=True)
+    return 0
+
+
+async def _create_tables(location: PostgresURL, script: str) -> None:
+    from ..stores.postgresql.client import query_server_state, run_create_script
+    from ..stores.postgresql.session import StoreSession
+
+    session = await StoreSession.open(location, _TIMEOUT)
+    try:
+        await query_server_state(session, location, _TIMEOUT)
+        await run_create_script(session, location, script, _TIMEOUT)
+    finally:
+        session.close()
+
+
+def copy(
+    source: Annotated[str, typer.Argument(metavar="FROM", help="The URL of the current log.")],
+    target: Annotated[str, typer.Argument(metavar="TO", help="The URL of an empty destination.")],
+) -> int:
+    """Move a decision log, with its in-doubt transactions, to another store or a new file.
+
+    Stop every process that uses the log, copy it, and restart them with the new URL. The log keeps
+    its identity, so they finish the transactions that started earlier. The old log rejects all use
+    afterwards. If a copy is interrupted, run the same command again.
+    """
+    from ..log import open_log
+    from ..log.kv.log import KeyValueLog
+    from ..log.sqlite import SQLiteLog
+    from ..log.sqlite.migrate import check_target
+    from .output import progress_bar, stderr_console, stdout_console
+
+    old, members = open_log(source)
+    new, _ = open_log(target)
+    if not isinstance(new, SQLiteLog | KeyValueLog):
+        raise ConfigurationError(
+            "TO is in the memory of a process, and would be lost when it exits"
+        )
+    if not isinstance(old, SQLiteLog | KeyValueLog):
+        raise ConfigurationError("FROM is in the memory of a process: there is nothing to copy")
+    if isinstance(new, SQLiteLog):
+        check_target(new.path)
+    live_members = asyncio.run(members.alive())
+    if live_members:
+        raise ConfigurationError(
+            f"the log has live members ({', '.join(live_members)}): stop all processes "
+            "that use it, and "
+            "try again"
+        )
+    with progress_bar(stderr_console()) as bar:
+        task = bar.add_task("copying the log", total=None)
+        count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
+    location = new.path if isinstance(new, SQLiteLog) else new.location
+    stdout_console().print(
+        f"The decision log is at {location} now, with {count} keys. Start the processes with that "
+        "URL; the old one no longer works.",
+        soft_wrap=True,
+    )
+    return 0
+
+
+async def _copy_log(
+    old: SQLiteLog | KeyValueLog, new: SQLiteLog | KeyValueLog, progress: KeyCopyProgress
+) -> int:
+    from ..log.kv.log import KeyValueLog
+    from ..log.kv.migrate import import_log
+    from ..log.sqlite.migrate import (
+        KEYSPACE,
+        export_keys,
+        open_for_export,
+        open_importer,
+        read_identity_and_horizon,
+    )
+
+    layout = new.layout if isinstance(new, KeyValueLog) else KEYSPACE
+    async with AsyncExitStack() as stack:
+        if isinstance(old, KeyValueLog):
+            start, keys = await stack.enter_async_context(old.export_keys(layout))
+        else:
+            connection = stack.enter_context(open_for_export(old.path))
+            start = read_identity_and_horizon(connection, old.path)
+            keys = export_keys(connection, old.path, layout)
+        if isinstance(new, KeyValueLog):
+            return await new.import_keys(start, keys, progress)
+        with open_importer(new.path) as file:
+            return await import_log(file, start, keys, progress)
+
+
+def restored(
+    config: ConfigFile = None,
+    application: Application = None,
+    clock_was_ahead: Annotated[
+        bool,
+        typer.Option(
+            "--clock-was-ahead",
+            help="This machine's clock is right: lower a horizon that lies in the future.",
+        ),
+    ] = False,
+) -> int:
+    """Mark a shared decision log as restored from a backup.
+
+    Run this after restoring the database or cluster that holds the log, and before any service
+    starts: not every restore can be detected automatically. The horizon is raised to the present,
+    so that no later transaction is presumed aborted. Branches that are still prepared are
+    quarantined for an operator.
+
+    It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
+    servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
+    """
+    from ..log import open_log
+    from ..log.kv.log import KeyValueLog
+    from ..log.sqlite import SQLiteLog
+    from ..log.sqlite.lowering import lower_horizon
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    log, members = open_log(load_coordinator(config, application).log_url)
+    if clock_was_ahead and isinstance(log, SQLiteLog):
+        return _report_lowering(log.path, lower_horizon(log.path))
+    if not isinstance(log, KeyValueLog):
+        raise ConfigurationError(
+            "this is not a shared log: restore a file with `syncpoint log restore FILE`"
+        )
+    live_members = asyncio.run(members.alive())
+    if live_members:
+        raise ConfigurationError(
+            f"the decision log {log.location} has live members "
+            f"({', '.join(live_members)}): stop all "
+            "processes that use it, and try again"
+        )
+    if clock_was_ahead:
+        return _report_lowering(log.location, asyncio.run(log.lower_horizon()))
+    if asyncio.run(_mark_restored(log)):
+        return _report_lowering(log.location, True)
+    stdout_console().print(
+        f"The decision log {log.location} is marked as restored. Branches of transactions "
+        "after the "
+        "backup that are still prepared are never presumed aborted: `syncpoint recover` "
+        "quarantines them, and `syncpoint list` shows them.",
+        soft_wrap=True,
+    )
+    return 0
+
+
+async def _mark_restored(log: KeyValueLog) -> bool:
+    """Move the horizon to the present; return True if the log was ahead of a confirmed clock."""
+    from ..log.server_clocks import TOLERANCE_MS, read_server_clocks
+
+    try:
+        await log.mark_restored()
+    except ConfigurationError:
+        readings, local_ms = await read_server_clocks(log.location), time.time() * 1000
+        is_confirmed = readings and all(abs(ms - local_ms) <= TOLERANCE_MS for ms in readings)
+        if is_confirmed and await log.lower_horizon():
+            return True
+        raise
+    return False
+
+
+def _report_lowering(location: object, was_ahead: bool) -> int:
+    from .output import stdout_console
+
+    message = f"Nothing in the decision log {location} lies in the future: it was not changed."
+    if was_ahead:
+        message = (
+            f"The decision log {location} was ahead of the clock, and its horizon is now "
+            "the present. "
+            "Earlier branches that are prepared without a decision are never presumed aborted: "
+            "`syncpoint recover` quarantines them."
+        )
+    stdout_console().print(message, soft_wrap=True)
+    return 0

@@ -1,0 +1,300 @@
+"""The `syncpoint sagas` command group: inspect sagas and intervene in them.
+
+Only the log is opened, so databases and services may be down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..errors import ConfigurationError
+from .messages import notify
+from .options import Application, ConfigFile, Json, Reason
+
+if TYPE_CHECKING:
+    from syncpoint.saga.core.interventions import InterventionResult
+    from syncpoint.saga.core.state import SagaJournalState
+
+EXIT_DONE = 0
+EXIT_CONFLICT = 4
+EXIT_NOT_FOUND = 5
+
+sagas_app = typer.Typer(
+    name="sagas",
+    help="Inspect sagas, send them events, cancel, resume or compensate them, or check a deploy.",
+    rich_markup_mode="markdown",
+)
+
+SagaArgument = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.")]
+
+
+@sagas_app.command("list")
+def list_sagas(
+    config: ConfigFile = None,
+    application: Application = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Include finished sagas that are still recorded.")
+    ] = False,
+    state: Annotated[
+        str | None,
+        typer.Option(
+            "--state",
+            metavar="STATE",
+            help=(
+                "Show only this state: running, compensating, parked, completed, compensated or "
+                "failed-to-compensate."
+            ),
+        ),
+    ] = None,
+    json: Json = False,
+) -> int:
+    """List unfinished sagas and what they are doing, oldest first.
+
+    Changes nothing; safe to run while services are running.
+    """
+    from .commands.saga_list import parse_state, run
+    from .loader import load_with_existing_log
+
+    state_filter = parse_state(state)
+    return run(
+        load_with_existing_log(config, application),
+        everything=everything,
+        state=state_filter,
+        as_json=json,
+    )
+
+
+@sagas_app.command()
+def show(
+    saga: SagaArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Show one saga: its steps with their times, attempts, results and exceptions, as a tree.
+
+    Also lists the commands available for it. Changes nothing; safe to run at any time.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    from .commands.saga_show import run
+    from .loader import load_with_existing_log
+
+    return run(load_with_existing_log(config, application), saga, as_json=json)
+
+
+@sagas_app.command()
+def cancel(
+    saga: SagaArgument,
+    reason: Reason,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Cancel a running saga: all its steps are compensated.
+
+    The process that runs it is notified within seconds. The request takes effect if the pivot has
+    not started by then.
+
+    Exits 0, 4 when it can no longer be compensated, 5 when there is no such saga.
+    """
+    from syncpoint.saga.core import interventions
+
+    return _intervene(config, application, saga, reason, interventions.cancel, as_json=json)
+
+
+@sagas_app.command()
+def compensate(
+    saga: SagaArgument,
+    reason: Reason,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Compensate a parked saga from its journal alone, without running its function.
+
+    Use this when the function has changed and no longer matches the journal. For a running saga,
+    use `cancel`.
+
+    Exits 0, 4 when it can no longer be compensated or is not parked, 5 when there is no such saga.
+    """
+    from syncpoint.saga.core import interventions
+
+    return _intervene(config, application, saga, reason, interventions.compensate, as_json=json)
+
+
+@sagas_app.command()
+def resume(
+    saga: SagaArgument,
+    reason: Reason,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Resume a parked saga after you have fixed the cause.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    from syncpoint.saga.core import interventions
+
+    return _intervene(config, application, saga, reason, interventions.resume, as_json=json)
+
+
+@sagas_app.command()
+def skip(
+    saga: SagaArgument,
+    step: Annotated[str, typer.Argument(metavar="STEP", help="The step's id, or its name.")],
+    reason: Reason,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Skip the compensation of STEP. You must undo the step manually.
+
+    The saga compensates its other steps and ends as failed to compensate, recording your name and
+    the reason. In a long running action, STEP is the number or URL of a participant that is gone.
+
+    Exits 0, 4 when no such step is waiting to be compensated, 5 when there is no such saga.
+    """
+    from ..admin.decisions import parse_reason
+    from .commands import saga_journals
+    from .loader import load_with_existing_log
+
+    checked_reason = parse_reason(reason)
+    result = asyncio.run(
+        saga_journals.skip(load_with_existing_log(config, application), saga, step, checked_reason)
+    )
+    return _report(saga, result, as_json=json)
+
+
+@sagas_app.command()
+def send(
+    saga: SagaArgument,
+    event: Annotated[str, typer.Argument(metavar="EVENT", help="The event's name.")],
+    value: Annotated[
+        str | None,
+        typer.Argument(metavar="[VALUE]", help="The payload: JSON, or plain text."),
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="Only the first event with this key counts."),
+    ] = None,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Send a saga an event that it awaits now or later, such as an approval or a payment.
+
+    Exits 0, 4 when the saga no longer accepts events or expects another type of value, 5 when there
+    is no such saga.
+    """
+    from syncpoint.saga.core import interventions
+    from syncpoint.saga.journal import external_events
+
+    from .identity import operator_name
+
+    payload = None if value is None else external_events.parse_event_value(value)
+    sent = external_events.create_event(event, payload, key, operator_name())
+
+    def judge(state: SagaJournalState, by: str, checked_reason: str) -> InterventionResult:
+        return interventions.send(state, sent)
+
+    return _intervene(config, application, saga, None, judge, as_json=json)
+
+
+@sagas_app.command()
+def export(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Write the journals of all unfinished sagas to FILE, for `syncpoint sagas replay`.
+
+    The file holds their arguments, results and events as stored; only its owner can read it.
+    Changes nothing in the log.
+    """
+    from .commands import saga_replay
+    from .loader import load_with_existing_log
+
+    return saga_replay.export(load_with_existing_log(config, application), file, as_json=json)
+
+
+@sagas_app.command()
+def replay(
+    journals: Annotated[
+        Path | None,
+        typer.Option(
+            "--journals", metavar="FILE", help="Read this export instead of the service's log."
+        ),
+    ] = None,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Check before a deploy that the code of --app can continue all unfinished sagas.
+
+    Lists the sagas that would be parked, would fail, or that no function would take. No step runs,
+    nothing is written, and no participant is contacted.
+
+    Exits 0, or 4 when it lists a saga.
+    """
+    from .commands import saga_replay
+    from .loader import load_coordinator
+
+    if application is None:
+        raise ConfigurationError(
+            "the replay check needs the saga functions: name their coordinator, for example with "
+            "--app shop.orders:coordinator"
+        )
+    return saga_replay.replay(load_coordinator(config, application), journals, as_json=json)
+
+
+def _intervene(
+    config: ConfigFile,
+    application: Application,
+    saga: str,
+    reason: str | None,
+    validate: Callable[[SagaJournalState, str, str], InterventionResult],
+    *,
+    as_json: bool,
+) -> int:
+    """Record an operator's intervention, print the result and return the exit code."""
+    from ..admin.decisions import parse_reason
+    from .commands.saga_journals import intervene
+    from .loader import load_with_existing_log
+
+    checked_reason = "" if reason is None else parse_reason(reason)
+    result = asyncio.run(
+        intervene(
+            load_with_existing_log(config, application),
+            saga,
+            lambda state, by: validate(state, by, checked_reason),
+        )
+    )
+    return _report(saga, result, as_json=as_json)
+
+
+def _report(saga: str, result: InterventionResult | None, *, as_json: bool) -> int:
+    """Print the result of an intervention and return the exit code."""
+    from .commands.saga_show import report_not_found
+    from .output import print_json, stdout_console
+
+    if result is None:
+        report_not_found(saga, as_json=as_json)
+        return EXIT_NOT_FOUND
+    code = EXIT_CONFLICT if result.is_rejected else EXIT_DONE
+    message = f"saga {saga} {result.message}"
+    if as_json:
+        recorded = result.event is not None
+        print_json({"saga": saga, "recorded": recorded, "told": message, "exit_code": code})
+    elif result.is_rejected:
+        notify(message)
+    else:
+        stdout_console().print(f"{message[0].upper()}{message[1:]}.", soft_wrap=True)
+    return code

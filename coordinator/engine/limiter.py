@@ -1,0 +1,328 @@
+"""Adaptive limit on the number of transactions that use the databases concurrently.
+
+Transactions beyond the number that keeps this process busy only wait for each other while holding
+locks and connections. By Little's law that number is a statement's latency divided by the CPU time
+that this process spends on it, doubled to allow for variance (the gain of TCP BBR). That is about 8
+for a nearby database and about 100 for one that is 20 ms away. Queueing caused by this process must
+not raise the limit, so the limiter uses the minimum recent latency, as TCP Vegas and Netflix's
+concurrency-limits do, and never raises the limit while the process is CPU-bound.
+
+An admitted transaction never waits here again, and there are no more slots than the smallest pool
+has connections. Transactions that use pools in different orders therefore cannot deadlock. A nested
+transaction shares the slot of the outer one.
+
+A transaction that waits for something other than a database keeps its connections, but after a
+while its slot is *suspended* and stops counting against the limit. Its next statement reactivates
+the slot without waiting, because it may hold row locks that others need. The limit is then exceeded
+until another slot is released.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Generic, TypeVar
+
+from ..runtime.timers import get_deadline_timer
+
+MIN_IDLE_SECONDS = 0.005
+MAX_IDLE_SECONDS = 0.5
+IDLE_STATEMENTS = 4
+"""A slot is suspended after idling for this many mean latencies, within the bounds above."""
+
+WINDOW_STATEMENTS = 1000
+"""The number of statements in one window of latency and CPU measurements."""
+
+HEADROOM = 2
+BUSY_CPU_FRACTION = 0.75
+"""A process that uses more than this fraction of a window as CPU time is CPU-bound."""
+
+_MEAN_WINDOW = 64
+_MAX_LISTED_HOLDERS = 5
+
+_T = TypeVar("_T")
+
+
+class WaitQueue(Generic[_T]):
+    """A FIFO queue of waiters, each with its own deadline.
+
+    `undo` is called with the item of a waiter that is cancelled just after being woken.
+    """
+
+    def __init__(self, undo: Callable[[_T], None]) -> None:
+        self._undo = undo
+        self.waiters: dict[asyncio.Future[None], _T] = {}
+        """The waiters and their items, in order. Read-only for other classes."""
+
+    async def wait(self, item: _T, until: float, describe_timeout: Callable[[], str]) -> None:
+        """Wait until `wake_next` returns `item`. If this raises, the item was not served.
+
+        Raises:
+            TimeoutError: At `until`, in loop time, with the message from `describe_timeout`.
+        """
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        self.waiters[waiter] = item
+        timer = get_deadline_timer(loop)
+        timer.set(waiter, until, partial(self._reject, waiter, describe_timeout))
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+                self._undo(item)
+            raise
+        finally:
+            timer.clear(waiter)
+            self.waiters.pop(waiter, None)
+
+    def wake_next(self) -> _T | None:
+        """Wake the first waiter and return its item, or None if the queue is empty."""
+        while self.waiters:
+            waiter = next(iter(self.waiters))
+            item = self.waiters.pop(waiter)
+            if not waiter.done():
+                waiter.set_result(None)
+                return item
+        return None
+
+    def reject_all(self, reason: str) -> None:
+        """Fail every waiter with `TimeoutError(reason)`."""
+        for waiter in list(self.waiters):
+            self._reject(waiter, lambda: reason)
+
+    def _reject(self, waiter: asyncio.Future[None], describe_timeout: Callable[[], str]) -> None:
+        if not waiter.done():
+            waiter.set_exception(TimeoutError(describe_timeout()))
+
+
+class ConcurrencySlot:
+    """A transaction's permit to use the databases, from before its first connection to its end.
+
+    The owner calls `busy()` before and `idle()` after each statement. These pairs may overlap and
+    may come from any thread. Everything else runs on the limiter's event loop.
+    """
+
+    __slots__ = ("_is_suspended", "_limiter", "_running", "_since", "acquired_at", "name")
+
+    def __init__(self, limiter: ConcurrencyLimiter, name: str) -> None:
+        self.name = name
+        self.acquired_at = 0.0
+        """When the slot was acquired, in loop time."""
+        self._limiter = limiter
+        self._is_suspended = False
+        self._running = 0
+        self._since = 0.0
+
+    def busy(self) -> None:
+        """Note the start of a statement, reactivating a suspended slot without waiting."""
+        if not self._running:
+            self._since = self._limiter.clock()
+            if self._is_suspended:
+                self._limiter._set_suspended(self, False)
+        self._running += 1
+
+    def idle(self) -> None:
+        """Note the end of a statement, successful or not."""
+        self._running -= 1
+        if not self._running:
+            now = self._limiter.clock()
+            self._limiter._record_latency(now - self._since)
+            self._since = now
+
+    def release(self) -> None:
+        """Release the slot and admit the next waiter. Idempotent."""
+        self._limiter._release(self)
+
+
+class ConcurrencyLimiter:
+    """FIFO limit on the number of transactions that use the databases concurrently.
+
+    Bound to the event loop on which it was created.
+
+    Args:
+        limit: The limit for a nearby database. It grows with latency.
+        max_slots: The size of the smallest pool. Bounds all slots, including suspended ones, and
+            can be changed at any time.
+        cpu_clock: Returns the CPU time of this process, in seconds.
+    """
+
+    def __init__(
+        self, limit: int = 8, *, max_slots: int, cpu_clock: Callable[[], float] = time.process_time
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        self.clock = loop.time
+        self._call_at = loop.call_at
+        self._min_limit = limit
+        self._max_slots = max(1, max_slots)
+        self._set_target(limit)
+        self._holders: dict[ConcurrencySlot, None] = {}
+        self._active = 0
+        self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
+        self._queue: WaitQueue[ConcurrencySlot] = WaitQueue(undo=self._release)
+        self._timer: asyncio.TimerHandle | None = None
+        self._mean_latency = 0.0
+        self._min_latency = 0.0
+        self._window_min_latency = math.inf
+        self._window_statements = 0
+        self._cpu_clock = cpu_clock
+        self._window_cpu_start = cpu_clock()
+        self._window_start = self.clock()
+        self._cpu_per_statement = math.inf
+
+    @property
+    def limit(self) -> int:
+        """The current limit on active slots, which excludes suspended ones."""
+        return self._limit
+
+    @property
+    def max_slots(self) -> int:
+        """The limit on all slots, including suspended ones. At least 1."""
+        return self._max_slots
+
+    @max_slots.setter
+    def max_slots(self, max_slots: int) -> None:
+        self._max_slots = max(1, max_slots)
+        self._set_target(self._target)
+
+    def _set_target(self, target: int) -> None:
+        self._target = target
+        self._limit = max(1, min(max(self._min_limit, target), self._max_slots))
+
+    @property
+    def idle_timeout(self) -> float:
+        """The seconds without a statement after which a slot is suspended, if others wait."""
+        return min(max(MIN_IDLE_SECONDS, IDLE_STATEMENTS * self._mean_latency), MAX_IDLE_SECONDS)
+
+    @property
+    def in_use(self) -> int:
+        """The number of held slots, including suspended ones."""
+        return len(self._holders)
+
+    @property
+    def waiting(self) -> int:
+        """The number of transactions that are waiting for a slot."""
+        return len(self._queue.waiters)
+
+    def holders(self) -> list[tuple[str, float]]:
+        """Return the name of each slot holder and the seconds it has held it, oldest first."""
+        now = self.clock()
+        return [(slot.name, now - slot.acquired_at) for slot in self._holders]
+
+    def try_acquire(self, name: str) -> ConcurrencySlot | None:
+        """Return a slot if one is free after serving all waiters, or else None. Never waits."""
+        if self._queue.waiters:
+            self._admit_waiters()
+        if not self._has_capacity:
+            return None
+        slot = ConcurrencySlot(self, name)
+        self._grant(slot)
+        return slot
+
+    async def acquire(self, name: str, until: float) -> ConcurrencySlot:
+        """Wait for a slot. Does not yield to the event loop if one is free.
+
+        Raises:
+            TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
+                is safe.
+        """
+        slot = self.try_acquire(name)
+        if slot is not None:
+            return slot
+        slot = ConcurrencySlot(self, name)
+        started = self.clock()
+        if self._timer is None:
+            self._timer = self._call_at(started, self._suspend_idle_slots)
+        await self._queue.wait(slot, until, lambda: self._timeout_message(started))
+        return slot
+
+    @property
+    def _has_capacity(self) -> bool:
+        return self._active < self._limit and len(self._holders) < self._max_slots
+
+    def _grant(self, slot: ConcurrencySlot) -> None:
+        slot.acquired_at = slot._since = self.clock()
+        self._holders[slot] = None
+        with self._lock:
+            self._active += 1
+
+    def _admit_waiters(self) -> None:
+        while self._queue.waiters and self._has_capacity:
+            slot = self._queue.wake_next()
+            if slot is not None:
+                self._grant(slot)
+
+    def _release(self, slot: ConcurrencySlot) -> None:
+        if slot not in self._holders:
+            return
+        del self._holders[slot]
+        with self._lock:
+            if not slot._is_suspended:
+                self._active -= 1
+            slot._is_suspended = False
+        self._admit_waiters()
+
+    def _set_suspended(self, slot: ConcurrencySlot, suspended: bool) -> None:
+        with self._lock:
+            if slot._is_suspended is not suspended:
+                slot._is_suspended = suspended
+                self._active += -1 if suspended else 1
+
+    def _suspend_idle_slots(self) -> None:
+        """Suspend idle slots in favor of waiters, and reschedule while any waiter remains."""
+        self._timer = None
+        now = self.clock()
+        self._admit_waiters()
+        for slot in sorted(self._holders, key=lambda slot: slot._since):
+            if not self._queue.waiters:
+                break
+            if (
+                not slot._is_suspended
+                and not slot._running
+                and now - slot._since >= self.idle_timeout
+            ):
+                self._set_suspended(slot, True)
+                self._admit_waiters()
+        if self._queue.waiters:
+            self._timer = self._call_at(now + self.idle_timeout, self._suspend_idle_slots)
+
+    def _record_latency(self, seconds: float) -> None:
+        self._mean_latency += (seconds - self._mean_latency) / _MEAN_WINDOW
+        self._window_min_latency = min(self._window_min_latency, seconds)
+        self._window_statements += 1
+        if self._window_statements == WINDOW_STATEMENTS:
+            self._end_window()
+        elif seconds < self._min_latency:
+            self._min_latency = seconds
+            self._set_target(min(self._target, self._needed_slots))
+
+    def _end_window(self) -> None:
+        now, cpu_now = self.clock(), self._cpu_clock()
+        cpu_used = cpu_now - self._window_cpu_start
+        self._cpu_per_statement = max(cpu_used / self._window_statements, 1e-6)
+        self._min_latency = self._window_min_latency
+        busy = cpu_used > BUSY_CPU_FRACTION * (now - self._window_start)
+        self._set_target(min(self._target, self._needed_slots) if busy else self._needed_slots)
+        self._window_start, self._window_cpu_start = now, cpu_now
+        self._window_statements, self._window_min_latency = 0, math.inf
+
+    @property
+    def _needed_slots(self) -> int:
+        return math.ceil(HEADROOM * self._min_latency / self._cpu_per_statement)
+
+    def _timeout_message(self, started: float) -> str:
+        return (
+            f"timed out after {self.clock() - started:.3g} s waiting for a transaction slot "
+            f"(concurrency limit: {self.limit}). Slots are held by: "
+            f"{format_holders(self.holders())}"
+        )
+
+
+def format_holders(holders: Sequence[tuple[str, float]]) -> str:
+    """Format the first few holders, with how long each has held on, for an error message."""
+    listed = ", ".join(f"{name} for {age:.3g} s" for name, age in holders[:_MAX_LISTED_HOLDERS])
+    more = len(holders) - _MAX_LISTED_HOLDERS
+    return f"{listed} and {more} others" if more > 0 else listed or "nobody"

@@ -1,0 +1,187 @@
+"""Open a coordinator's participants concurrently, and keep retrying unreachable ones.
+
+Each participant is checked to be a distinct resource and is registered in the log, so that the
+horizon waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from ..errors import ConfigurationError
+from ..log.base import Log
+from ..participant import CloneDetector, Participant, ParticipantBinding
+from ..runtime.log_setup import log_event
+from .engine import now_ms
+
+logger = logging.getLogger("syncpoint.coordinator")
+
+REOPEN_INTERVAL_SECONDS = 1.0
+MAX_NAME_LENGTH = 100
+_SECRET_MARKERS = ("@", "password")
+
+
+def redacted_repr(value: object) -> str:
+    """Return a short repr for an error message, or `***` if it may contain a password."""
+    text = repr(value)
+    return "***" if any(marker in text for marker in _SECRET_MARKERS) else f"{text:.120}"
+
+
+def check_name(name: str) -> str:
+    """Return `name` if it is a valid participant name, or raise `ConfigurationError`."""
+    if isinstance(name, str) and ("://" in name or "password=" in name):
+        raise ConfigurationError(
+            "a participant takes first the name, then the url, as PostgreSQL('accounts', url): "
+            "the name given here is a URL"
+        )
+    if not isinstance(name, str) or not name or len(name) > MAX_NAME_LENGTH:
+        raise ConfigurationError(
+            f"a participant's name has 1 to {MAX_NAME_LENGTH} characters, such as 'accounts'; "
+            f"got {redacted_repr(name)}"
+        )
+    if not name.isprintable():
+        raise ConfigurationError(
+            f"a participant's name is printable text; got {redacted_repr(name)}"
+        )
+    return name
+
+
+def index_by_name(participants: Iterable[Participant]) -> dict[str, Participant]:
+    """Map names to participants. Raises `ConfigurationError` for invalid or duplicate ones."""
+    if not isinstance(participants, Iterable):
+        raise ConfigurationError(
+            f"participants is {redacted_repr(participants)}: give a list, [...]"
+        )
+    named: dict[str, Participant] = {}
+    for participant in participants:
+        name = getattr(participant, "name", None)
+        if not isinstance(name, str):
+            raise ConfigurationError(
+                f"{redacted_repr(participant)} is not a participant: give participants, such as "
+                "PostgreSQL(name, url)"
+            )
+        if name in named:
+            raise ConfigurationError(
+                f"two participants are named {name!r}: the log knows them by name, so each needs "
+                "its own"
+            )
+        named[name] = participant
+    return named
+
+
+async def ensure_distinct_resource(
+    participant: Participant, others: Iterable[Participant], identity: str
+) -> None:
+    """Raise `ConfigurationError` if `participant` is the same resource as one of `others`.
+
+    All of them must be open and have the same `identity`.
+    """
+    for other in others:
+        if not (isinstance(participant, CloneDetector) and await participant.is_apart_from(other)):
+            raise ConfigurationError(
+                f"participants {other.name!r} and {participant.name!r} are one resource "
+                f"({identity}). Fix: a transaction has one branch for each, so name it once"
+            )
+
+
+class ParticipantRegistry:
+    """Opens, registers and closes the participants for one opening of a coordinator."""
+
+    def __init__(
+        self, participants: Sequence[Participant], binding: ParticipantBinding, log: Log
+    ) -> None:
+        self.unreachable: dict[str, str] = {}
+        """The participants that could not be opened, as a map from name to reason."""
+        self._participants = participants
+        self._binding = binding
+        self._log = log
+        self._open: list[Participant] = []
+        self._by_identity: dict[str, list[Participant]] = {}
+
+    async def open(
+        self, *, tolerate_unreachable: bool, seconds: float | None = None
+    ) -> dict[str, Participant]:
+        """Open all participants, and return those that opened, by name.
+
+        A participant that takes longer than `seconds` counts as unreachable. After an error, call
+        `close` to release those that did open.
+
+        Raises:
+            ConfigurationError: Two participants are the same resource, or one cannot be opened and
+                `tolerate_unreachable` is False.
+        """
+        attempts = (self._connect(participant, seconds) for participant in self._participants)
+        results = await asyncio.gather(*attempts, return_exceptions=True)
+        opened = {}
+        for participant, result in zip(self._participants, results, strict=True):
+            name = participant.name
+            if isinstance(result, ConfigurationError) and tolerate_unreachable:
+                self.unreachable[name] = reason = str(result)
+                message = "%s cannot be opened and is left out: %s"
+                log_event(logger, logging.INFO, "left-out", message, name, reason, participant=name)
+            elif isinstance(result, BaseException):
+                raise result
+            else:
+                await self._register(participant, result)
+                opened[name] = participant
+        return opened
+
+    async def retry_unreachable(self, on_opened: Callable[[Participant], None]) -> None:
+        """Retry the unreachable participants until all are open, calling `on_opened` for each."""
+        skipped = [
+            participant
+            for participant in self._participants
+            if participant.name in self.unreachable
+        ]
+        await asyncio.gather(*(self._retry_open(participant, on_opened) for participant in skipped))
+
+    async def _retry_open(
+        self, participant: Participant, on_opened: Callable[[Participant], None]
+    ) -> None:
+        name = participant.name
+        while name in self.unreachable:
+            await asyncio.sleep(REOPEN_INTERVAL_SECONDS)
+            try:
+                identity = await self._connect(participant)
+                try:
+                    await self._register(participant, identity)
+                except BaseException:
+                    self._open.remove(participant)
+                    await participant.close()
+                    raise
+            except Exception as error:
+                self.unreachable[name] = str(error) or type(error).__name__
+            else:
+                del self.unreachable[name]
+                on_opened(participant)
+                message = "%s is now open and available to transactions"
+                log_event(logger, logging.INFO, "joined", message, name, participant=name)
+
+    async def _connect(self, participant: Participant, seconds: float | None = None) -> str:
+        try:
+            async with asyncio.timeout(seconds):
+                identity = await participant.open(self._binding)
+        except TimeoutError as error:
+            raise ConfigurationError(f"{participant.name} did not answer in time") from error
+        self._open.append(participant)
+        return identity
+
+    async def _register(self, participant: Participant, identity: str) -> None:
+        others = self._by_identity.setdefault(identity, [])
+        await ensure_distinct_resource(participant, others, identity)
+        await self._log.register(participant.name, identity, now_ms())
+        others.append(participant)
+
+    async def close(self) -> None:
+        """Close the open participants in reverse order. Failures are logged."""
+        while self._open:
+            participant = self._open.pop()
+            try:
+                await participant.close()
+            except Exception as error:
+                name, message = participant.name, "closing %s failed"
+                fields: dict[str, Any] = {"participant": name, "exc_info": error}
+                log_event(logger, logging.ERROR, "closing-failed", message, name, **fields)

@@ -1,0 +1,118 @@
+"""The counters and timings of a coordinator, updated by engine, drivers, log and recovery.
+
+They are plain numbers that last as long as the `Coordinator`, across reopenings. Consumers such as
+`coordinator.metrics` poll them. They are updated on the coordinator's event loop, a few times per
+transaction, and may be read from any thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from ..errors import LogUnavailable
+from ..log.timing import LOG_OPERATION_KINDS
+from ..members.base import MemberCounters
+from ..model import BranchOutcomeKind, Outcome, Phase
+
+BUCKET_BOUNDS = (
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+)
+"""The inclusive upper bounds of the histogram buckets, in seconds. A last bucket takes the rest."""
+
+
+class Histogram:
+    """A histogram of durations, with their sum in `seconds`."""
+
+    __slots__ = ("counts", "seconds")
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BUCKET_BOUNDS) + 1)
+        self.seconds = 0.0
+
+    @property
+    def count(self) -> int:
+        return sum(self.counts)
+
+    def add(self, seconds: float) -> None:
+        self.counts[bisect_left(BUCKET_BOUNDS, seconds)] += 1
+        self.seconds += seconds
+
+
+class CoordinatorStats:
+    """The statistics of one coordinator. Counters only grow. `clock` is monotonic, in seconds."""
+
+    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
+        self.clock = clock
+        self.phases: defaultdict[Phase, Histogram] = defaultdict(Histogram)
+        """The time that transactions driven here spent in each completed phase."""
+        self.ended: Counter[Outcome] = Counter()
+        """The transactions started here, by their outcome as known to this process."""
+        self.durations = Histogram()
+        """The time from the start of those transactions until every branch had finished."""
+        self.recovered: Counter[Outcome] = Counter()
+        """The transactions finished by this process's recovery, by outcome."""
+        self.heuristics: Counter[tuple[str, BranchOutcomeKind]] = Counter()
+        """The branches with a heuristic outcome, by participant and kind."""
+        self.quarantined = 0
+        self.actions: Counter[str] = Counter()
+        """The long running actions (LRAs) that this process has finished, by final status."""
+        self.actions_ending = 0
+        """The LRAs whose participants this process is calling now."""
+        self.log = {operation: Histogram() for operation in LOG_OPERATION_KINDS}
+        """The latency of decision log requests, by operation."""
+        self.log_failures = dict.fromkeys(LOG_OPERATION_KINDS, 0)
+        self.sweeps = Histogram()
+        """The durations of completed recovery sweeps."""
+        self.sweep_failures = 0
+
+    def record_phase(self, phase: Phase, since: float) -> float:
+        """Record that a transaction left a phase entered at `since`. Return the current time."""
+        now = self.clock()
+        self.phases[phase].add(now - since)
+        return now
+
+    def heartbeat_counters(self) -> MemberCounters:
+        """Return the counters to publish in heartbeats."""
+        return MemberCounters(
+            self.ended[Outcome.COMMITTED],
+            self.ended[Outcome.ABORTED],
+            self.ended[Outcome.UNKNOWN],
+            tuple(self.durations.counts),
+            self.recovered.total(),
+        )
+
+    def time_log_request(self, operation: str, request: Awaitable[Any]) -> asyncio.Future[Any]:
+        """Measure a decision log request. Installed as the log's timing hook."""
+        timed = asyncio.ensure_future(request)
+        timed.add_done_callback(partial(self._record_log_request, operation, self.clock()))
+        return timed
+
+    def _record_log_request(
+        self, operation: str, started: float, request: asyncio.Future[Any]
+    ) -> None:
+        if request.cancelled():
+            return
+        error = request.exception()
+        if error is None:
+            self.log[operation].add(self.clock() - started)
+        elif isinstance(error, LogUnavailable):
+            self.log_failures[operation] += 1

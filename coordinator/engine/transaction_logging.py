@@ -1,0 +1,272 @@
+"""`logging` output for one transaction: always for problems, and for every step at DEBUG level.
+
+A `TransactionLogger` is created when there is a problem to log. A `DebugTransactionLogger` wraps
+the state machine, and is created only if the logger `syncpoint.driver` is at DEBUG, so it costs
+nothing otherwise. `docs/logs.md` lists the events and their fields.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from ..errors import OutcomeUnknown
+from ..events import (
+    Action,
+    AskLastResource,
+    ClaimConflict,
+    Commit,
+    CommitOnePhase,
+    CommitRequested,
+    CommitWithDecision,
+    Decide,
+    Decided,
+    Enlisted,
+    Event,
+    Finished,
+    NotRecorded,
+    Prepare,
+    ProposalRejected,
+    Published,
+    RecordAnswer,
+    Resolved,
+    ResourceDecided,
+    Rollback,
+    Voted,
+)
+from ..model import Branch, BranchId, BranchOutcome, Claim, Decision, Outcome, Phase, Verdict, Vote
+from ..protocol import TransactionStateMachine
+from ..runtime.log_setup import (
+    branch_fields,
+    describe_error_type,
+    format_traceback_locations,
+    log_transaction,
+    retry_level,
+)
+
+logger = logging.getLogger("syncpoint.driver")
+
+DEBUG = logging.DEBUG
+
+_ABORTABLE_PHASES = (Phase.ACTIVE, Phase.PREPARING, Phase.COMMIT_PROPOSED, Phase.IN_DOUBT)
+LOG_TARGET = "the log"
+
+
+class TransactionLogger:
+    """Logs the problems of one transaction, with its id on every record."""
+
+    def __init__(self, core: TransactionStateMachine) -> None:
+        self._core = core
+
+    def log(
+        self, level: int, event_name: str, message: str, *arguments: object, **fields: Any
+    ) -> None:
+        log_transaction(logger, level, self._core.id, event_name, message, *arguments, **fields)
+
+    def abort_requested(self, level: int, reason: str) -> None:
+        """Log an abort request unless it is too late. Call before posting the event."""
+        if self._core.phase in _ABORTABLE_PHASES:
+            self.log(level, "abort-requested", "abort requested: %s", reason, reason=reason)
+
+    def prepare_failed(self, branch: Branch, error: Exception) -> None:
+        """Log a failed prepare. The error's text is omitted, because it may quote user data."""
+        message, kind = "%s did not answer prepare: %s", describe_error_type(error)
+        fields = {
+            **branch_fields(branch),
+            "error": kind,
+            "place": format_traceback_locations(error),
+        }
+        self.log(logging.WARNING, "no-answer", message, branch.participant, kind, **fields)
+
+    def fast_path_failed(self, branch: Branch, error: Exception) -> None:
+        """Log a participant's bug on the fast path. The driver falls back to the regular path."""
+        kind, location = describe_error_type(error), format_traceback_locations(error)
+        message = "%s raised on the fast path: %s at %s"
+        fields = {**branch_fields(branch), "error": kind, "place": location}
+        arguments = (branch.participant, kind, location)
+        self.log(logging.WARNING, "not-at-once", message, *arguments, **fields)
+
+    def attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
+        """Log a failed request to a participant or the log, which will be retried."""
+        level = retry_level(attempt)
+        message = "%s did not answer, attempt %d: %s"
+        fields = {"asked": target, "attempt": attempt, "error": str(error)}
+        self.log(level, "retry", message, target, attempt, error, **fields)
+
+    def heuristic(self, branch: Branch, ending: BranchOutcome) -> None:
+        message = "%s ended with a %s: %s"
+        fields = {**branch_fields(branch), "ending": ending.kind, "evidence": ending.evidence}
+        arguments = (branch.participant, ending.kind, ending.evidence)
+        self.log(logging.ERROR, "heuristic", message, *arguments, **fields)
+
+    def fatal_error(self, error: BaseException) -> None:
+        """Log a bug that stopped the driver. Its text may quote a vote, so it is omitted."""
+        message = "cannot continue, recovery will finish it: %s at %s"
+        kind, location = describe_error_type(error), format_traceback_locations(error)
+        self.log(logging.CRITICAL, "broken", message, kind, location, error=kind, place=location)
+
+    def caller_result(self, error: BaseException | None) -> None:
+        """Log what the caller receives: `error`, or the result if `error` is None."""
+        if isinstance(error, OutcomeUnknown):
+            self._log_caller_result(logging.WARNING, error)
+
+    def _log_caller_result(self, level: int, error: BaseException | None) -> None:
+        outcome, phase = self._core.outcome or Outcome.UNKNOWN, self._core.phase
+        kind = "the result" if error is None else describe_error_type(error)
+        message = "the caller gets %s; outcome: %s, phase: %s"
+        fields = {"outcome": outcome, "phase": phase, "error": kind if error else None}
+        self.log(level, "told", message, kind, outcome, phase, **fields)
+
+
+class DebugTransactionLogger(TransactionLogger):
+    """Logs every event and action of one transaction's state machine."""
+
+    def __init__(
+        self, core: TransactionStateMachine, seconds: float, claims: tuple[Claim, ...]
+    ) -> None:
+        super().__init__(core)
+        self.wrote_decision = False
+        """True if a proposal of this driver created the record."""
+        self._branches: dict[BranchId, Branch] = {}
+        self._remember_branches(*core.branches)
+        self._proposed: list[Decision] = []
+        self._log_failed = False
+        if core.phase is Phase.ACTIVE:
+            key = claims[0].key if claims else None
+            message = "started with a timeout of %.3g s"
+            self.log(DEBUG, "begun", message, seconds, seconds=seconds, key=key)
+
+    def step(self, event: Event) -> list[Action]:
+        """Call the state machine's `step`, and log the event and the resulting actions."""
+        before = self._core.phase
+        actions = self._core.step(event)
+        self._log_event(event)
+        if self._core.phase is Phase.ENDED and before is not Phase.ENDED:
+            outcome = self._core.outcome
+            self.log(DEBUG, "ended", "every branch has ended: %s", outcome, outcome=outcome)
+        for action in actions:
+            self._log_action(action)
+        return actions
+
+    def attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
+        self._log_failed = self._log_failed or target == LOG_TARGET
+        super().attempt_failed(target, attempt, error)
+
+    def caller_result(self, error: BaseException | None) -> None:
+        self._log_caller_result(
+            logging.WARNING if isinstance(error, OutcomeUnknown) else DEBUG, error
+        )
+
+    def _log_event(self, event: Event) -> None:
+        match event:
+            case Enlisted(branch=branch):
+                self._remember_branches(branch)
+                message = "%s is enlisted as branch %s"
+                self.log(
+                    DEBUG,
+                    "enlisted",
+                    message,
+                    branch.participant,
+                    branch.id,
+                    **branch_fields(branch),
+                )
+            case Published():
+                self.log(DEBUG, "published", "its id is known outside: a commit will be recorded")
+            case CommitRequested():
+                self.log(DEBUG, "commit-requested", "commit requested")
+            case Voted(branch=branch_id, vote=vote):
+                self._log_vote(branch_id, vote)
+            case Decided(decision=decision):
+                self._remember_branches(*decision.named)
+                self._log_decision(decision)
+            case ProposalRejected():
+                message = "the log has forgotten transactions of that age, and records nothing"
+                self.log(DEBUG, "refused", message)
+            case ClaimConflict(claim=claim, holder=holder):
+                message = "not recorded: %s %r is held by %s"
+                fields = {"key": claim.key, "holder": holder}
+                arguments = claim.space, claim.key, holder or "nobody here any more"
+                self.log(DEBUG, "claim-held", message, *arguments, **fields)
+            case NotRecorded(reason=reason):
+                self.log(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)
+            case ResourceDecided(verdict=verdict):
+                message = "the resource's own outcome is the decision: %s"
+                self.log(DEBUG, "answered", message, verdict, verdict=verdict)
+            case Resolved(verdict=verdict):
+                message = "the log has recorded that outcome: %s"
+                self.log(DEBUG, "resolved", message, verdict, verdict=verdict)
+            case Finished(branch=branch_id, ending=ending):
+                fields = {**self._get_branch_fields(branch_id), "ending": ending.kind}
+                message = "%(participant)s has ended its branch: %(ending)s"
+                self.log(DEBUG, "finished", message, fields, **fields)
+
+    def _log_vote(self, branch_id: BranchId, vote: Vote) -> None:
+        fields = {
+            **self._get_branch_fields(branch_id),
+            "vote": vote.kind,
+            "retryable": vote.retryable,
+        }
+        message = "%(participant)s votes %(vote)s"
+        message += ", and running it again may help" if vote.retryable else ""
+        self.log(DEBUG, "voted", message, fields, **fields)
+
+    def _log_decision(self, decision: Decision) -> None:
+        ours: bool | None
+        ours, author = True, "by us"
+        if not self.wrote_decision and (
+            decision.verdict is Verdict.ABORT or decision not in self._proposed
+        ):
+            # An earlier proposal of ours may have been recorded although its response was lost. A
+            # commit's branches identify its proposer, but all aborts look the same.
+            may_be_ours = decision.verdict is Verdict.ABORT and self._log_failed
+            ours, author = (None, "by us or another") if may_be_ours else (False, "by another")
+        message = "the decision in the log is %s, recorded %s"
+        fields = {"verdict": decision.verdict, "ours": ours}
+        self.log(DEBUG, "decided", message, decision.verdict, author, **fields)
+
+    def _log_action(self, action: Action) -> None:
+        match action:
+            case Decide(decision=decision):
+                self._proposed.append(decision)
+                message = "%s is proposed to the log"
+                fields = {"verdict": decision.verdict}
+                self.log(DEBUG, "proposed", message, decision.verdict, **fields)
+            case RecordAnswer(verdict=verdict):
+                message = "recording the outcome %s"
+                self.log(DEBUG, "recording-answer", message, verdict, verdict=verdict)
+            case Prepare(branch=branch):
+                self._log_request(branch, "prepare")
+            case CommitOnePhase(branch=branch):
+                self._log_request(branch, "commit in one phase")
+            case AskLastResource(branch=branch, commit=commit):
+                self._log_request(branch, "commit and decide" if commit else "end and decide")
+            case CommitWithDecision(branch=branch, decision=decision):
+                self._proposed.append(decision)
+                self.wrote_decision = True
+                self._log_request(branch, "commit with the decision")
+            case Commit(branch=branch):
+                self._log_request(branch, "commit")
+            case Rollback(branch=branch):
+                self._log_request(branch, "roll back")
+
+    def _log_request(self, branch: Branch, request: str) -> None:
+        message = "%s is asked to %s"
+        self.log(
+            DEBUG,
+            "asked",
+            message,
+            branch.participant,
+            request,
+            verb=request,
+            **branch_fields(branch),
+        )
+
+    def _remember_branches(self, *branches: Branch) -> None:
+        """Remember enlisted or decided branches, since events refer to them only by id."""
+        self._branches.update((branch.id, branch) for branch in branches)
+
+    def _get_branch_fields(self, branch_id: BranchId) -> dict[str, str]:
+        branch = self._branches.get(branch_id)
+        return (
+            {"participant": "?", "branch": branch_id} if branch is None else branch_fields(branch)
+        )

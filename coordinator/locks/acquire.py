@@ -1,0 +1,262 @@
+"""Acquisition, renewal and release of locks in the log, for processes and for saga runs.
+
+A lock is taken over when its ttl has expired or its holder has certainly ended, never for silence
+alone. Resources and commits reject the work of a previous holder by its fencing token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Coroutine
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from uuid_utils import uuid7
+
+from ..engine.engine import TransactionEngine, now_ms
+from ..errors import LockTimeout, TransactionError
+from ..log.base import KeyAttempt, KeyState, Log
+from ..log.codec import pack_transaction, unpack_transaction
+from ..log.journal import Journal
+from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
+from ..runtime.log_setup import log_event, retry_level
+from . import rules
+
+logger = logging.getLogger("syncpoint.locks")
+
+MAX_BACKOFF_SECONDS = 1.0
+MAX_OBSERVED = 10_000
+INITIAL_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.25
+_background: set[asyncio.Task[object]] = set()
+_observed: WeakKeyDictionary[TransactionEngine, dict[str, tuple[KeyAttempt, float]]] = (
+    WeakKeyDictionary()
+)
+"""By lock name, the holder that an engine has seen last, and when its ttl ends at the latest."""
+
+
+class LockAcquisition:
+    """The acquisition of lock `name` for `ttl_ms`, by a member or a saga run."""
+
+    def __init__(self, engine: TransactionEngine, name: str, holder: MemberId, ttl_ms: int) -> None:
+        self._engine = engine
+        self._name = name
+        self._claim = Claim(LOCKS, name)
+        self._holder = holder
+        self._ttl_ms = ttl_ms
+        self._last_holder: KeyAttempt | None = None
+        self.is_new = False
+        """True if the lock was newly acquired, and not already held by the same saga run."""
+        self._expires_at = 0.0
+        """The time at which the last observed holder's ttl expires, on the event loop's clock."""
+
+    async def acquire(self, deadline: float) -> KeyAttempt:
+        """Poll until the lock is acquired, and return its record in the log.
+
+        Raises:
+            LockTimeout: The lock was still held at `deadline`, a time on the event loop's clock.
+            LogUnavailable: The log did not respond. The lock is not held.
+        """
+        engine = self._engine
+        engine.awaited_locks[self] = self._name, engine.loop.time()
+        try:
+            return await self._poll(deadline)
+        finally:
+            del engine.awaited_locks[self]
+
+    async def _poll(self, deadline: float) -> KeyAttempt:
+        engine, backoff = self._engine, INITIAL_POLL_SECONDS
+        is_run = rules.holder_to_run(self._holder) is not None
+        if not is_run:
+            await engine.members.register_holder(engine.settings.key_retention)
+        state = await engine.log.read_key(self._claim)
+        while True:
+            current = state.attempt
+            if (
+                is_run
+                and current
+                and current.member == self._holder
+                and not self._is_released(current)
+            ):
+                return current  # a resumed saga keeps the lock that it already holds
+            if current is None or await self._is_free(current):
+                if engine.is_heartbeat_failing and engine.loop.time() < deadline:
+                    # The log has just responded, so the next heartbeat will probably succeed.
+                    await asyncio.sleep(min(MAX_POLL_SECONDS, deadline - engine.loop.time()))
+                    state = await engine.log.read_key(self._claim)
+                    continue
+                state, own = await self._try_claim(current)
+                if state.attempt == own:
+                    self.is_new = True
+                    return own
+                continue
+            remaining = deadline - engine.loop.time()
+            if remaining <= 0:
+                raise await self._timeout_error(current)
+            await asyncio.sleep(min(random.uniform(backoff / 2, backoff), remaining))
+            backoff = min(backoff * 2, MAX_POLL_SECONDS)
+            state = await engine.log.read_key(self._claim)
+
+    async def _try_claim(self, current: KeyAttempt | None) -> tuple[KeyState, KeyAttempt]:
+        engine = self._engine
+        ticket = engine.generate_id()
+        expected = None if current is None else current.transaction
+        if current is None:
+            # The lock may have been purged, with tickets up to the horizon at that time.
+            horizon = (await engine.log.read(ticket)).horizon
+            horizon = max(horizon, id_floor(engine.identity.former_horizon_ms))
+            ticket = rules.ticket_after(ticket, horizon)
+        own = KeyAttempt(rules.ticket_after(ticket, expected), self._ttl_ms, self._holder)
+        write = asyncio.ensure_future(engine.log.name_attempt(self._claim, own, expected))
+        try:
+            return await asyncio.shield(write), own
+        except BaseException:
+            run_in_background(self._undo(write, own))
+            raise
+
+    async def _undo(self, write: asyncio.Future[KeyState], own: KeyAttempt) -> None:
+        """Release a lock that may have been acquired for a caller that was cancelled or failed."""
+        await asyncio.wait({write})
+        if write.cancelled() or write.exception() or write.result().attempt == own:
+            await release(self._engine, self._name, own)
+
+    def _is_released(self, current: KeyAttempt) -> bool:
+        """Return True if the lock was released, or if this process is still releasing it."""
+        return not current.timeout_ms or (self._name, current.transaction) in self._engine.releasing
+
+    async def _is_free(self, current: KeyAttempt) -> bool:
+        if self._is_released(current):
+            return True
+        run = rules.holder_to_run(current.member)
+        if run is not None:
+            return not await is_saga_unfinished(self._engine.log, run)
+        heartbeat = await self._engine.members.find_holder(current.member)
+        if heartbeat is None:
+            return True
+        now = self._engine.loop.time()
+        if current != self._last_holder:
+            self._last_holder = current
+            clock_ms = heartbeat.clock_ms
+            if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
+                clock_ms = min(clock_ms, self._engine.clock.now_ms())
+            self._expires_at = self._observe(
+                current, now + rules.seconds_remaining(current, clock_ms)
+            )
+        return now >= self._expires_at
+
+    def _observe(self, held: KeyAttempt, expires: float) -> float:
+        """Remember when a lock expires, and return the earliest estimate of all callers.
+
+        A ticket that is ahead of its holder's clock always shows the whole ttl as remaining. A
+        caller that waits for less than the ttl would never see it end.
+        """
+        observed = _observed.setdefault(self._engine, {})
+        known = observed.pop(self._name, None)
+        if known is not None and known[0] == held:
+            expires = min(expires, known[1])
+        observed[self._name] = held, expires
+        if len(observed) > MAX_OBSERVED:
+            del observed[next(iter(observed))]
+        return expires
+
+    async def _timeout_error(self, held: KeyAttempt) -> LockTimeout:
+        since_ms = id_time_ms(held.transaction)
+        since = time.strftime("%H:%M:%S UTC", time.gmtime(since_ms / 1000))
+        return LockTimeout(
+            self._name, await describe_holder(self._engine, held), since_ms, since=since
+        )
+
+
+async def describe_holder(engine: TransactionEngine, held: KeyAttempt) -> str:
+    """Describe the holder of a lock for an error message."""
+    run = rules.holder_to_run(held.member)
+    if run is not None:
+        return f"saga run {run}"
+    heartbeat = await engine.members.find_holder(held.member)
+    if heartbeat is None:
+        return f"member {held.member}, which has ended"
+    suffix = ", this one," if held.member == engine.member else ""
+    return f"process {heartbeat.process}{suffix} of {heartbeat.host}"
+
+
+async def is_saga_unfinished(log: Log, run: RunId) -> bool:
+    """Return whether a saga run is unfinished, which includes waiting for an operator."""
+    if not isinstance(log, Journal):
+        return False
+    number = int.from_bytes(pack_transaction(TransactionId(run)), "big") - 1
+    before = RunId(unpack_transaction(number.to_bytes(16, "big")))
+    page = await log.sagas(before, 1)
+    return any(saga.start.run == run for saga in page.runs)
+
+
+async def renew(
+    engine: TransactionEngine, name: str, held: KeyAttempt, ttl_ms: int
+) -> KeyAttempt | None:
+    """Extend a lock to `ttl_ms` from now. Return its new record, or None if it was lost."""
+    retention_ms = int(engine.settings.key_retention * 1000)
+    await engine.members.register_holder(engine.settings.key_retention)
+    renewal = rules.build_renewal(held, engine.generate_id(), ttl_ms, retention_ms)
+    state = await engine.log.name_attempt(Claim(LOCKS, name), renewal, held.transaction)
+    return renewal if state.attempt == renewal else None
+
+
+async def try_release(log: Log, name: str, held: KeyAttempt) -> bool:
+    """Try once to free a lock; return False if it has another holder. Raises `LogUnavailable`."""
+    new_id = TransactionId(str(uuid7()))  # the engine refuses to generate ids while it closes
+    free = KeyAttempt(rules.ticket_after(new_id, held.transaction), 0, held.member)
+    state = await log.name_attempt(Claim(LOCKS, name), free, held.transaction)
+    return state.attempt == free
+
+
+async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> bool:
+    """Free a lock, and return False if the log reports that it had another holder.
+
+    If the first attempt fails, it is retried in the background until it succeeds, the ttl ends or
+    the coordinator closes.
+    """
+    expires = engine.loop.time() + rules.seconds_remaining(held, now_ms())
+    engine.releasing.add((name, held.transaction))
+    try:
+        was_held = await try_release(engine.log, name, held)
+    except TransactionError as error:
+        _log_failed_release(name, error, 1)
+        engine.run_until_closed(_retry_release(engine, name, held, expires))
+        return True
+    engine.releasing.discard((name, held.transaction))
+    return was_held
+
+
+async def _retry_release(
+    engine: TransactionEngine, name: str, held: KeyAttempt, expires: float
+) -> None:
+    backoff, failures = engine.settings.retry_first, 1
+    try:
+        while engine.loop.time() < expires:
+            await asyncio.sleep(random.uniform(backoff / 2, backoff))
+            backoff = min(backoff * 2, MAX_BACKOFF_SECONDS)
+            try:
+                await try_release(engine.log, name, held)
+            except TransactionError as error:
+                failures += 1
+                _log_failed_release(name, error, failures)
+            else:
+                return
+    finally:
+        engine.releasing.discard((name, held.transaction))
+
+
+def _log_failed_release(name: str, error: TransactionError, failures: int) -> None:
+    message = "lock %r could not be released; retrying until its ttl ends: %s"
+    fields = {"lock": name, "error": str(error)}
+    log_event(logger, retry_level(failures), "not-given-back", message, name, error, **fields)
+
+
+def run_in_background(coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    """Start a task and keep a reference to it, so that it completes even if it is not awaited."""
+    task = asyncio.get_running_loop().create_task(coroutine)
+    _background.add(task)
+    task.add_done_callback(_background.discard)
+    return task

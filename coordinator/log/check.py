@@ -1,0 +1,65 @@
+"""Findings of `syncpoint check` that are common to all log backends."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+
+from ..config import Settings
+from ..model import TransactionId, id_time_ms
+from ..participant import Finding, Level
+from .base import Incident
+from .incidents import acknowledge_command, incident_kind, is_server_incident
+
+
+def must_change(subject: str, message: str, fix: str) -> Finding:
+    """Build a finding for a problem that makes transactions unsafe or impossible."""
+    return Finding(subject, Level.MUST_CHANGE, message, fix)
+
+
+def format_age(seconds: float) -> str:
+    """Format a duration as hours, minutes and seconds."""
+    return str(timedelta(seconds=round(seconds)))
+
+
+def check_clock(horizon: TransactionId) -> Iterator[Finding]:
+    """Report a local clock that is behind the horizon, since new ids are derived from it."""
+    ahead = id_time_ms(horizon) / 1000 - time.time()
+    if ahead >= 0:
+        yield must_change(
+            "clock",
+            f"this machine's clock is {format_age(ahead)} behind the log's horizon: no "
+            "transaction can "
+            "start",
+            "correct the clock and synchronize it with NTP; if it is right and another was "
+            "ahead, run `syncpoint log restored --clock-was-ahead`",
+        )
+
+
+def check_unfinished(
+    count: int, oldest: TransactionId | None, incidents: Sequence[Incident], settings: Settings
+) -> Iterator[Finding]:
+    """Report decisions with incomplete branches, and incidents that need an operator."""
+    message = f"{count} decisions have incomplete branches"
+    seconds = 0.0
+    if oldest is not None:
+        seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
+        message += f", the oldest is {format_age(seconds)} old"
+    if seconds > settings.timeout_max:
+        fix = "run `syncpoint recover`, which reports what each of them waits for"
+        yield Finding("unfinished", Level.NOTE, message, fix)
+    else:
+        yield Finding("unfinished", Level.OK, message)
+    server_incidents = [incident for incident in incidents if is_server_incident(incident.gid)]
+    for incident in server_incidents:
+        fix = f"acknowledge it with `{acknowledge_command(incident)}`"
+        yield Finding(incident_kind(incident), Level.NOTE, incident.evidence, fix)
+    if branches := len(incidents) - len(server_incidents):
+        yield Finding(
+            "incidents",
+            Level.NOTE,
+            f"{branches} branches ended against their decision or are quarantined",
+            "compare the databases and repair them manually; `syncpoint recover` counts what "
+            "remains",
+        )

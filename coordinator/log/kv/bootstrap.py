@@ -1,0 +1,281 @@
+"""Creating, identifying and fencing a log in a key-value store.
+
+The key `log` holds the log's id and the store's cluster identity at the time of writing. A store
+that was restored from a backup does not match that identity. It lacks the decisions made after the
+backup, so the horizon is raised to the present before the log is used, as `log restore` does for a
+file.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+
+import msgspec
+
+from ...errors import ConfigurationError, one_line
+from ...model import LogId, id_floor, id_time_ms
+from ...runtime.log_setup import log_event
+from ...stores.base import KeyValueStore, StoreIdentity
+from ...stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Get,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    Put,
+)
+from ..base import PAGE_SIZE, Incident, LogIdentity, RegisteredResource
+from ..codec import pack_transaction
+from ..incidents import acknowledge_command, restore_incident
+from ..lowered_horizon import METADATA_NAME
+from ..server_clocks import TOLERANCE_MS, read_server_clocks
+from .keyspace import Keyspace, is_at_most, is_id, is_unchanged, parse_horizon
+from .metadata import decode_json, is_readable
+from .store import LogStore
+
+logger = logging.getLogger("syncpoint.log")
+
+FORMAT = 1
+"""Format version of the keys and values. This release rejects logs with a higher one."""
+
+MOVED_FORMAT = 1000
+"""Format version of a log that was copied elsewhere, which every release rejects."""
+
+UNKNOWN_SURPLUS = -(1 << 62)
+"""A surplus below any real one, so that every release compares only the cluster id."""
+
+
+class LogLabel(msgspec.Struct, frozen=True):
+    """The JSON value of the key `log`: the identity of the log and of its store."""
+
+    syncpoint: str
+    format: int
+    id: str = ""
+    created_ms: int = 0
+    cluster: str = ""
+    surplus: int = 0
+
+    def matches(self, origin: StoreIdentity) -> bool:
+        """Return whether the store was not restored from a snapshot since the label was written."""
+        return origin.continues(int(self.cluster or "0", 16), self.surplus)
+
+
+async def open_store(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+) -> LogStore:
+    """Open the log, or create it if its prefix is empty. `location` is used in messages.
+
+    Raises `ConfigurationError` with the cause and the fix, or `LogUnavailable`.
+    """
+    while True:
+        label_pair = await _find_or_create(client, layout, location, origin)
+        label = read_label(label_pair, location)
+        if label.matches(origin):
+            former_ms = await read_former_horizon(client, layout)
+            identity = LogIdentity(LogId(label.id), label.created_ms, former_ms)
+            return LogStore(client, layout, identity, label_pair)
+        cause = (
+            f"the decision log {location} was restored from a backup, or is on another timeline or "
+            "server than before"
+        )
+        await _raise_after_restore(client, layout, location, label_pair, origin, cause)
+
+
+async def read_former_horizon(client: KeyValueStore, layout: Keyspace) -> int:
+    """Return the horizon before it was last lowered, in milliseconds since the epoch, or 0."""
+    pairs = (await client.get(Get(layout.metadata.key(METADATA_NAME.encode())))).pairs
+    return int(pairs[0].value) if pairs else 0
+
+
+async def record_rollback(
+    client: KeyValueStore,
+    location: object,
+    layout: Keyspace,
+    origin: StoreIdentity,
+    opened: LogIdentity,
+    cause: str,
+    *,
+    decided_ms: int,
+) -> None:
+    """Raise the horizon and store an incident, unless that was done since the log was `opened`.
+
+    The horizon also passes `decided_ms`, the time of the caller's newest decision, whose clock may
+    have been ahead. Another log in the same place is left alone. Raises `LogUnavailable`.
+    """
+    while True:
+        step = KVTransaction(then=(Get(layout.identity), Get(layout.horizon)))
+        answers = (await client.perform(step)).results
+        identity, horizon = (answer.pairs for answer in answers if isinstance(answer, GetResult))
+        label = read_label(identity[0], location) if identity else None
+        if label is None or label.id != opened.id:
+            return
+        if label.created_ms > max(opened.created_ms, decided_ms):
+            return
+        # A wrong clock must not keep the finding from being stored.
+        horizon_ms = id_time_ms(parse_horizon(horizon[0] if horizon else None))
+        present_ms = max(_now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
+        raised = stamp_label(label, origin, present_ms)
+        incident = await _describe_restore(client, layout, label, cause, present_ms)
+        unchanged = (
+            is_unchanged(layout.identity, identity[0]),
+            is_at_most(layout.horizon, pack_transaction(id_floor(present_ms))),
+        )
+        await _fence(client, layout, unchanged, raised, incident)
+
+
+async def _describe_restore(
+    client: KeyValueStore, layout: Keyspace, label: LogLabel, cause: str, present_ms: int
+) -> Incident:
+    """Build the incident. The copy is at least as recent as the last sweep that it contains."""
+    pairs = (await client.get(Get(*layout.resources))).pairs
+    sweeps = [
+        decode_json(pair, RegisteredResource).swept_ms
+        for pair in pairs
+        if is_readable(pair, RegisteredResource)
+    ]
+    since_ms = max(min(sweeps, default=0), label.created_ms)
+    return restore_incident(cause, min(since_ms, present_ms), present_ms)
+
+
+async def _fence(
+    client: KeyValueStore,
+    layout: Keyspace,
+    unchanged: tuple[Compare, ...],
+    raised: LogLabel,
+    incident: Incident | None,
+) -> None:
+    """Atomically raise the horizon, shut out running processes and store the incident."""
+    changes = [
+        Put(layout.horizon, pack_transaction(id_floor(raised.created_ms))),
+        Put(layout.identity, msgspec.json.encode(raised)),
+    ]
+    if incident is not None:
+        key = layout.incidents.key(incident.gid.encode())
+        changes.append(Put(key, msgspec.json.encode(incident)))
+    outcome = await client.perform(KVTransaction(unchanged, tuple(changes)))
+    if outcome.succeeded and incident is not None:
+        log_event(
+            logger,
+            logging.ERROR,
+            "log-restored",
+            "%s, then run `%s`",
+            incident.evidence,
+            acknowledge_command(incident),
+            incident=incident.gid,
+        )
+
+
+async def record_manual_restore(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+) -> None:
+    """Raise the horizon after an operator has reported a restore that could not be detected."""
+    label_pair = await _find_or_create(client, layout, location, origin)
+    await _raise_after_restore(client, layout, location, label_pair, origin)
+
+
+async def _find_or_create(
+    client: KeyValueStore, layout: Keyspace, location: object, origin: StoreIdentity
+) -> KeyValue:
+    """Return the key `log`, creating the log first if its prefix is empty."""
+    # Read first, because reads also work when the store is full.
+    label_pair = await client.get(Get(layout.identity))
+    if label_pair.pairs:
+        return label_pair.pairs[0]
+    created_ms = _now_ms()
+    server_ms = min(await read_server_clocks(location), default=created_ms)
+    if created_ms - server_ms > TOLERANCE_MS:
+        created_ms = server_ms  # A horizon in the future would stop every correct clock.
+    new = LogLabel("decision log", FORMAT, secrets.token_hex(8), created_ms)
+    label = stamp_label(new, origin, created_ms)
+    all_keys = layout.everything
+    is_empty = Compare(
+        all_keys.start, CompareTarget.CREATED, CompareOperator.EQUAL, 0, all_keys.end
+    )
+    horizon = pack_transaction(id_floor(created_ms))
+    step = KVTransaction(
+        (is_empty,),
+        (
+            Put(layout.identity, msgspec.json.encode(label)),
+            Put(layout.horizon, horizon),
+            Get(layout.identity),
+        ),
+        (Get(layout.identity), Get(*all_keys, limit=1, keys_only=True)),
+    )
+    answers = (await client.perform(step)).results
+    label_pair, *others = (answer for answer in answers if isinstance(answer, GetResult))
+    if label_pair.pairs:
+        return label_pair.pairs[0]
+    first = others[0].pairs[0].key.decode(errors="replace") if others else ""
+    raise ConfigurationError(
+        f"{location} holds keys of something else, such as {first}: use another location in the "
+        "log's URL"
+    )
+
+
+def read_label(label_pair: KeyValue, location: object) -> LogLabel:
+    """Decode the key `log`. Raises `ConfigurationError` if this release cannot use the log."""
+    try:
+        label = msgspec.json.decode(label_pair.value, type=LogLabel)
+    except msgspec.MsgspecError as error:
+        raise ConfigurationError(
+            f"{location} holds no decision log of Syncpoint: its key {label_pair.key.decode()} is "
+            f"something else ({one_line(error)}); use another location in the log's URL"
+        ) from error
+    if label.format == MOVED_FORMAT:
+        raise ConfigurationError(
+            f"the decision log {location} was copied to another place: name that one in "
+            "the log's URL"
+        )
+    if label.format > FORMAT:
+        raise ConfigurationError(
+            f"the decision log {location} has format {label.format}, made by a newer version of "
+            f"Syncpoint, and this one reads format {FORMAT}: upgrade Syncpoint here as well"
+        )
+    return label
+
+
+async def _raise_after_restore(
+    client: KeyValueStore,
+    layout: Keyspace,
+    location: object,
+    label_pair: KeyValue,
+    origin: StoreIdentity,
+    cause: str = "",
+) -> None:
+    """Keep decisions made after the backup from being made again; a `cause` becomes an incident."""
+    present_ms = _now_ms() + 1  # ids of the current millisecond may be in use
+    present = pack_transaction(id_floor(present_ms))
+    newer = Get(layout.records.key(present), layout.records.end, limit=PAGE_SIZE, keys_only=True)
+    step = KVTransaction(then=(Get(layout.horizon), newer))
+    answers = (await client.perform(step)).results
+    horizon, later = (answer for answer in answers if isinstance(answer, GetResult))
+    before = parse_horizon(horizon.pairs[0] if horizon.pairs else None)
+    is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
+    if is_ahead or id_time_ms(before) >= present_ms:
+        raise ConfigurationError(
+            f"the decision log {location} was restored from a backup, and this machine's clock is "
+            "behind the log's newest entries: set the clock right, then start again. If this clock "
+            "is right and another was ahead, run `syncpoint log restored --clock-was-ahead`"
+        )
+    label, incident = read_label(label_pair, location), None
+    if cause:
+        incident = await _describe_restore(client, layout, label, cause, present_ms)
+    # If another process was faster, this fails and `open_store` reads the label again.
+    unchanged = is_unchanged(layout.identity, label_pair)
+    await _fence(client, layout, (unchanged,), stamp_label(label, origin, present_ms), incident)
+
+
+def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogLabel:
+    """Return the label with the store's current cluster identity and a new `created_ms`."""
+    surplus = UNKNOWN_SURPLUS if origin.surplus is None else origin.surplus
+    return msgspec.structs.replace(
+        label, created_ms=created_ms, cluster=f"{origin.cluster:016x}", surplus=surplus
+    )
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,164 @@
+"""Claims and attempts, which implement idempotency keys and locks.
+
+Each claim and attempt also has an empty index key that starts with its transaction id, so that the
+oldest are found first when their retention period ends.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...errors import ProtocolError
+from ...model import Claim, MemberId, TransactionId
+from ...stores.operations import Delete, Get, KeyValue, KVTransaction, Put
+from ..base import PERMANENT_TIMEOUT_MS, KeyAttempt, KeyState
+from ..codec import TRANSACTION_BYTES, unpack_transaction
+from ..journal import STEP_CLAIM_SPACE
+from ..rows import pack_id
+from .keyspace import (
+    UNRESOLVED,
+    KeyRange,
+    begins_with,
+    claim_name,
+    is_absent,
+    is_present,
+    is_unresolved,
+    parse_claim_holder,
+)
+from .store import LogStore
+
+_STEP_PREFIX = f"{STEP_CLAIM_SPACE}\0".encode()
+
+
+class _AttemptOwner(msgspec.Struct, array_like=True, frozen=True):
+    """The part of an attempt's value after the transaction id. Later versions may add fields."""
+
+    timeout_ms: int
+    member: MemberId
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(_AttemptOwner)
+
+
+def encode_attempt(id: bytes, timeout_ms: int, member: str) -> bytes:
+    """Encode the value of an attempt key."""
+    return id + _encoder.encode(_AttemptOwner(timeout_ms, MemberId(member)))
+
+
+def decode_attempt(value: bytes) -> KeyAttempt:
+    """Reverse `encode_attempt`."""
+    owner = _decoder.decode(value[TRANSACTION_BYTES:])
+    transaction = unpack_transaction(value[:TRANSACTION_BYTES])
+    return KeyAttempt(transaction, owner.timeout_ms, owner.member)
+
+
+async def read_key(store: LogStore, claim: Claim) -> KeyState:
+    """Read a claim's holder, its result and the most recent attempt from one snapshot."""
+    name, layout = _checked_claim_name(claim), store.layout
+    keys = layout.attempts.key(name), layout.claims.key(name)
+    attempt, held = await store.read_keys(*keys)
+    while held is not None and held.value.startswith(UNRESOLVED):
+        # A delegated decision took the claim. It may be unresolved, or about to release it.
+        holder = parse_claim_holder(held)
+        attempt, held, pending = await store.read_keys(*keys, layout.pending.key(pack_id(holder)))
+        if held is not None and parse_claim_holder(held) == holder:
+            if pending is not None and is_unresolved(pending.value):
+                return KeyState(holder, attempt=_decode_optional_attempt(attempt))
+            break
+    if held is None:
+        return KeyState(attempt=_decode_optional_attempt(attempt))
+    attachment = held.value[1 + TRANSACTION_BYTES :]
+    return KeyState(parse_claim_holder(held), True, attachment, _decode_optional_attempt(attempt))
+
+
+async def name_attempt(
+    store: LogStore, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
+) -> KeyState:
+    """Set the attempt of a key, if the key is not held and `expected` is current."""
+    name, id, layout = _checked_claim_name(claim), pack_id(attempt.transaction), store.layout
+    key = layout.attempts.key(name)
+    changes: list[Put | Delete] = [
+        Put(key, encode_attempt(id, attempt.timeout_ms, attempt.member)),
+    ]
+    if attempt.timeout_ms < PERMANENT_TIMEOUT_MS:  # a permanent attempt must not be purged by age
+        changes.append(Put(layout.attempts_by_age.key(id + name), b""))
+    compares = [is_absent(layout.claims.key(name))]
+    if expected is None:
+        compares.append(is_absent(key))
+    else:
+        previous = pack_id(expected)
+        compares += begins_with(key, previous)
+        if previous != id:
+            changes.append(Delete(layout.attempts_by_age.key(previous + name)))
+    (outcome,) = await store.write(KVTransaction(tuple(compares), tuple(changes)))
+    # After a failure, this attempt may still be current if an earlier response was lost.
+    return KeyState(attempt=attempt) if outcome.succeeded else await read_key(store, claim)
+
+
+async def attempts(store: LogStore, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
+    """Return up to `limit` attempts in a key space whose keys follow `after`, in key order."""
+    key_range = store.layout.attempts
+    start, end = key_range.key(f"{space}\0{after}\0".encode()), key_range.key(f"{space}\1".encode())
+    (page,) = await store.read(Get(start if after else start[:-1], end, limit))
+    names = (key_range.name(pair.key).decode() for pair in page.pairs)
+    keys = (name.partition("\0")[2] for name in names)
+    return {key: decode_attempt(pair.value) for key, pair in zip(keys, page.pairs, strict=True)}
+
+
+async def forget(store: LogStore, before: bytes, limit: int) -> None:
+    """Delete up to `limit` claims and `limit` attempts of ids below `before`, oldest first.
+
+    A claim is kept as long as its holder's record, which may be unresolved.
+    """
+    layout = store.layout
+    await _purge_by_age(
+        store, layout.claims, layout.claims_by_age, before, limit, while_recorded=False
+    )
+    await _purge_by_age(
+        store, layout.attempts, layout.attempts_by_age, before, limit, while_recorded=True
+    )
+
+
+async def _purge_by_age(
+    store: LogStore,
+    key_range: KeyRange,
+    by_age: KeyRange,
+    before: bytes,
+    limit: int,
+    *,
+    while_recorded: bool,
+) -> None:
+    start = by_age.start
+    while limit > 0:
+        (page,) = await store.read(Get(start, by_age.key(before), limit, keys_only=True))
+        steps = []
+        for entry in page.pairs:
+            entry_name = by_age.name(entry.key)
+            id, name = entry_name[:TRANSACTION_BYTES], entry_name[TRANSACTION_BYTES:]
+            # Without this check, a key that another transaction has taken since could be deleted.
+            compares = [is_present(entry.key)]
+            if not while_recorded:
+                compares.append(is_absent(store.layout.records.key(id)))
+            # A step's claim is purged with its run; only its index key is purged by age.
+            is_step = key_range is store.layout.claims and name.startswith(_STEP_PREFIX)
+            deletes = (
+                [Delete(entry.key)] if is_step else [Delete(entry.key), Delete(key_range.key(name))]
+            )
+            steps.append(KVTransaction(tuple(compares), tuple(deletes)))
+        outcomes = await store.write_all(steps, adds=False)
+        limit -= sum(len(result.results) == 2 for result in outcomes)
+        if not page.more:
+            return
+        start = page.pairs[-1].key + b"\0"
+
+
+def _checked_claim_name(claim: Claim) -> bytes:
+    try:
+        return claim_name(claim)
+    except ValueError as error:
+        raise ProtocolError(f"the log cannot store the key {claim.key!r}: {error}") from error
+
+
+def _decode_optional_attempt(pair: KeyValue | None) -> KeyAttempt | None:
+    return None if pair is None else decode_attempt(pair.value)

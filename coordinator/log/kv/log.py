@@ -1,0 +1,462 @@
+"""Decision log in a key-value store that processes on many machines share.
+
+Every change is one store transaction that compares the values it depends on. No decision relies on
+an earlier read, a lease or a clock. Concurrent proposals share a transaction.
+
+After a lost response the transaction is retried for up to five seconds, and finds its own writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, TypeVar
+
+from ...config import Settings
+from ...errors import ConfigurationError, LogFull, LogUnavailable
+from ...model import Claim, RunId, SagaStart, TransactionId, Verdict, id_floor, id_time_ms
+from ...participant import LogCheck
+from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
+from ...stores.operations import Compare, CompareOperator, CompareTarget, Get, KVTransaction, Put
+from ..base import (
+    CompletionMark,
+    Incident,
+    KeyAttempt,
+    KeyState,
+    LogIdentity,
+    Proposal,
+    ProposalResult,
+    ReadResult,
+    Recorded,
+    RecordPage,
+    RegisteredResource,
+    Word,
+)
+from ..codec import pack_transaction
+from ..journal import SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
+from ..lowered_horizon import adjust_reading, predates_lowering, result_from_reading
+from ..rows import pack_id
+from ..timing import LatencyObserver, timed
+from . import claims, journals, metadata, records, tombstones
+from .backlog import PurgeBacklog
+from .bootstrap import open_store, record_manual_restore, record_rollback
+from .keyspace import Keyspace, parse_horizon
+from .lowering import lower_horizon
+from .migrate import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
+from .proposals import ProposalQueue
+from .rollback import GuardedStore, RollbackGuard
+from .store import LogStore, raise_as_unavailable
+
+
+async def raise_horizon(store: LogStore, to: TransactionId) -> TransactionId:
+    """Raise the horizon unless it is already higher, and return its value.
+
+    In a full log the horizon stays unchanged and no error is raised, so that purging can continue.
+    """
+    key, value = store.layout.horizon, pack_id(to)
+    is_lower = Compare(key, CompareTarget.VALUE, CompareOperator.LESS, value)
+    with suppress(LogFull):
+        await store.write(KVTransaction((is_lower,), (Put(key, value),)))
+    return await read_horizon(store)
+
+
+async def read_horizon(store: LogStore) -> TransactionId:
+    """Return the current horizon."""
+    (pair,) = await store.read_keys(store.layout.horizon)
+    return parse_horizon(pair)
+
+
+async def forget(store: LogStore, limit: int, claims_before_ms: int) -> int:
+    """Purge finished records and expired keys, as `LogMaintenance.forget` specifies."""
+    horizon = pack_id(await read_horizon(store))
+    purged = await records.forget(store, horizon, limit)
+    await claims.forget(store, min(horizon, pack_transaction(id_floor(claims_before_ms))), limit)
+    return purged
+
+
+_T = TypeVar("_T")
+
+
+class KeyValueLog(ABC):
+    """Base class that implements `Log` and `Journal` below a key prefix.
+
+    Subclasses provide the store's client. An instance is bound to the event loop that opened it,
+    and raises `LogUnavailable` while closed. In a forked child it raises `ConfigurationError` until
+    it is opened there.
+    """
+
+    watch: LatencyObserver | None = None
+    full = ""
+    """Always empty: heartbeats use the same store and report when it is full."""
+    _ended_runs: PurgeBacklog
+    _tombstone_purger: tombstones.TombstonePurger
+
+    def __init__(self, location: object, prefix: str) -> None:
+        self.location = location
+        """The location of the log, as shown in messages."""
+        self._layout = Keyspace(prefix)
+        self._pid = 0
+        self._client: KeyValueStore | None = None
+        self._store: LogStore | None = None
+        self._proposals: ProposalQueue | None = None
+        self._write_tasks: set[asyncio.Task[Any]] = set()
+        self._guard = RollbackGuard(self._record_rollback)
+        self._identity: LogIdentity | None = None
+        self._last_decided: TransactionId | None = None
+        self._newest_ms = 0
+
+    def __repr__(self) -> str:
+        state = "open" if self._store else "closed"
+        return f"<{type(self).__name__} {self.location} {state}>"
+
+    @abstractmethod
+    def _connect(self) -> KeyValueStore:
+        """Return a new client that is not open yet."""
+
+    @abstractmethod
+    async def _read_origin(self, client: Any) -> StoreIdentity:
+        """Return the store's cluster identity, which is used to detect restores."""
+
+    @abstractmethod
+    async def check(self, settings: Settings) -> LogCheck:
+        """Implement `CheckableLog.check`. The log need not be open."""
+
+    async def _reclaim_space(self, store: LogStore) -> None:
+        """Let the store discard old versions and other garbage, if it has any."""
+        return
+
+    async def _confirm_rollback(self, client: Any, before: StoreIdentity) -> StoreIdentity | None:
+        """Return the state of the store through a new client, or None if it lost nothing."""
+        return await self._read_origin(client)
+
+    def guarded(self, connect: Callable[[], KeyValueStore]) -> Callable[[], KeyValueStore]:
+        """Wrap a client factory, so that a rollback noticed by its clients is recorded too."""
+        return lambda: GuardedStore(connect(), self._guard)
+
+    async def _record_rollback(self, finding: StoreRolledBack) -> bool:
+        """Store the finding through a new client, which the store does not refuse."""
+        opened = self._identity
+        if opened is None:
+            return False
+        client = self._connect()
+        await client.open()
+        try:
+            if finding.origin is None:
+                origin: StoreIdentity | None = await self._read_origin(client)
+            else:
+                origin = await self._confirm_rollback(client, finding.origin)
+            if origin is not None:
+                arguments = client, self.location, self._layout, origin, opened, str(finding)
+                await record_rollback(*arguments, decided_ms=self._newest_ms)
+            return origin is not None
+        finally:
+            await client.close()
+
+    async def _verify_history(self) -> None:
+        """Raise `StoreRolledBack` if the last decision that this process recorded is gone."""
+        store, decided = self._require_open(), self._last_decided
+        if decided is None:
+            return
+        key = store.layout.records.key(pack_transaction(decided))
+        record, horizon = await store.read_keys(key, store.layout.horizon)
+        if record is None and decided >= parse_horizon(horizon):
+            raise StoreRolledBack(
+                f"{self.location} was restored from a backup or went back to an older copy: the "
+                f"decision of transaction {decided} is missing"
+            )
+
+    async def open(self) -> LogIdentity:
+        if self._store is not None and self._pid == os.getpid():
+            return self._store.identity
+        await self._guard.start()
+        client = self._connect()
+        await client.open()
+        try:
+            guarded = GuardedStore(client, self._guard)
+            store = await open_store(
+                guarded, self.location, self._layout, await self._read_origin(client)
+            )
+        except BaseException:
+            await client.close()
+            raise
+        self._pid, self._client, self._store = os.getpid(), client, store
+        self._proposals, self._write_tasks = ProposalQueue(store), set()
+        self._ended_runs, self._tombstone_purger = (
+            PurgeBacklog(store, store.layout.runs_by_end_time),
+            tombstones.TombstonePurger(store),
+        )
+        self._identity, self._last_decided, self._newest_ms = store.identity, None, 0
+        return store.identity
+
+    async def mark_restored(self) -> None:
+        """Raise the horizon after a restore, so that lost decisions cannot be made again."""
+        client = self._connect()
+        await client.open()
+        try:
+            await record_manual_restore(
+                client, self.location, self._layout, await self._read_origin(client)
+            )
+        finally:
+            await client.close()
+
+    async def lower_horizon(self) -> bool:
+        """Repair the log after a clock was ahead; return False if nothing lies in the future.
+
+        The caller must make sure that the local clock is right. Processes that have the log open
+        can write nothing more.
+        """
+        client = self._connect()
+        await client.open()
+        try:
+            return await lower_horizon(
+                client, self.location, self._layout, await self._read_origin(client)
+            )
+        finally:
+            await client.close()
+
+    async def import_keys(
+        self, start: tuple[LogIdentity, bytes], pairs: KeyValuePairs, progress: KeyCopyProgress
+    ) -> int:
+        """Make this log a copy of another, whose identity and horizon are in `start`."""
+        client = self._connect()
+        await client.open()
+        try:
+            importer = KeyValueImporter(
+                client, self.location, self._layout, await self._read_origin(client)
+            )
+            return await import_log(importer, start, pairs, progress)
+        finally:
+            await client.close()
+
+    @asynccontextmanager
+    async def export_keys(
+        self, layout: Keyspace
+    ) -> AsyncIterator[tuple[tuple[LogIdentity, bytes], KeyValuePairs]]:
+        """Fence the log and yield its identity and horizon, and its keys mapped to `layout`.
+
+        The log stays closed to all processes, unless the block raises.
+        """
+        client = self._connect()
+        await client.open()
+        try:
+            exporter = KeyValueExporter(client, self.location, self._layout)
+            start = await exporter.fence()
+            try:
+                yield start, exporter.iter_keys(layout)
+            except BaseException:
+                await exporter.release()
+                raise
+        finally:
+            await client.close()
+
+    @property
+    def layout(self) -> Keyspace:
+        return self._layout
+
+    async def close(self) -> None:
+        client, store, proposals = self._client, self._store, self._proposals
+        self._client = self._store = self._proposals = None
+        if client is None or store is None or proposals is None or self._pid != os.getpid():
+            return
+        await proposals.drain()
+        if self._write_tasks:
+            await asyncio.wait(self._write_tasks)
+        await self._guard.stop()
+        await client.close()
+
+    @timed("decide")
+    async def propose(self, proposal: Proposal) -> ProposalResult:
+        if predates_lowering(proposal.transaction, self._require_open().identity.former_horizon_ms):
+            return result_from_reading(await self.read(proposal.transaction))
+        assert self._proposals is not None
+        answer = await self._proposals.submit(proposal)
+        if isinstance(answer, Recorded):
+            self._last_decided = answer.record.transaction
+            self._newest_ms = max(self._newest_ms, id_time_ms(answer.record.transaction))
+        return answer
+
+    @timed("decide")
+    async def record_answer(self, transaction: TransactionId, answer: Verdict) -> Verdict | None:
+        return await self._run_write(
+            records.record_answer(self._require_open(), transaction, answer)
+        )
+
+    @timed("read")
+    async def read(self, transaction: TransactionId) -> ReadResult:
+        store = self._require_open()
+        reading = await records.read(store, transaction)
+        return adjust_reading(reading, transaction, store.identity.former_horizon_ms)
+
+    @timed("read")
+    async def read_key(self, claim: Claim) -> KeyState:
+        return await claims.read_key(self._require_open(), claim)
+
+    @timed("decide")
+    async def name_attempt(
+        self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
+    ) -> KeyState:
+        return await self._run_write(
+            claims.name_attempt(self._require_open(), claim, attempt, expected)
+        )
+
+    @timed("read")
+    async def scan(
+        self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
+    ) -> RecordPage:
+        return await records.scan(
+            self._require_open(), after, limit, unfinished_only=unfinished_only
+        )
+
+    @timed("keep")
+    async def finish(self, marks: Sequence[CompletionMark]) -> None:
+        if marks:
+            await self._run_write(records.finish(self._require_open(), tuple(marks)))
+
+    @timed("keep")
+    async def raise_horizon(self, to: TransactionId) -> TransactionId:
+        return await self._run_write(raise_horizon(self._require_open(), to))
+
+    @timed("keep")
+    async def forget(self, limit: int, *, claims_before_ms: int) -> int:
+        store = self._require_open()
+        purged = await self._run_write(forget(store, limit, claims_before_ms))
+        await self._run_write(self._reclaim_space(store))
+        return purged
+
+    @timed("keep")
+    async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
+        return await self._run_write(
+            metadata.register(self._require_open(), self, name, identity, now_ms)
+        )
+
+    @timed("keep")
+    async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
+        await self._run_write(metadata.swept(self._require_open(), name, clear, swept_ms))
+
+    @timed("read")
+    async def resources(self) -> Sequence[RegisteredResource]:
+        return await metadata.resources(self._require_open())
+
+    async def remember(self, name: str, past: str) -> None:
+        await self._run_write(metadata.remember(self._require_open(), name, past))
+
+    async def remembered(self) -> Mapping[str, str]:
+        return await metadata.remembered(self._require_open())
+
+    @timed("decide")
+    async def exchange(self, name: str, past: str, expected: str | None) -> str:
+        return await self._run_write(metadata.exchange(self._require_open(), name, past, expected))
+
+    @timed("keep")
+    async def report(self, incident: Incident) -> None:
+        await self._run_write(metadata.report(self._require_open(), incident))
+
+    @timed("read")
+    async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
+        return await claims.attempts(self._require_open(), space, after, limit)
+
+    @timed("read")
+    async def incidents(self) -> Sequence[Incident]:
+        incidents = await metadata.incidents(self._require_open())
+        # Every sweep starts here, so this check precedes each presumed abort.
+        await raise_as_unavailable(self._guard.run(self._verify_history))
+        return incidents
+
+    async def acknowledge(self, gid: str) -> bool:
+        return await self._run_write(metadata.acknowledge(self._require_open(), gid))
+
+    async def give_word(self, word: Word) -> Word:
+        return await self._run_write(metadata.give_word(self._require_open(), word))
+
+    @timed("read")
+    async def words(self) -> Sequence[Word]:
+        return await metadata.words(self._require_open())
+
+    async def start_saga(
+        self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
+    ) -> SagaRun:
+        check_start(start, first)
+        return await self._run_write(journals.start(self._require_open(), start, first, ended_ms))
+
+    async def append(
+        self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
+    ) -> bytes | None:
+        check_entry(entry)
+        return await self._run_write(
+            journals.append(self._require_open(), run, number, entry, ended_ms)
+        )
+
+    async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
+        return await journals.entries(self._require_open(), run, first, limit)
+
+    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+        return await journals.grown(self._require_open(), runs)
+
+    async def find_saga(self, saga: str) -> SagaRun | None:
+        return await journals.find(self._require_open(), saga)
+
+    async def sagas(
+        self, after: RunId | None, limit: int, *, unended_only: bool = True
+    ) -> SagaPage:
+        return await journals.page(self._require_open(), after, limit, unended_only=unended_only)
+
+    async def oldest_run(self) -> RunId | None:
+        return await journals.oldest(self._require_open())
+
+    async def forget_sagas(
+        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+    ) -> int:
+        operation = journals.forget(
+            self._require_open(), self._ended_runs, limit, ended_before_ms, keep
+        )
+        count = await self._run_write(operation)
+        self._tombstone_purger.added += count
+        return count
+
+    async def forgotten_saga(self, saga: str) -> SagaRun | None:
+        return await tombstones.find(self._require_open(), saga)
+
+    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
+        self._require_open()
+        return await self._run_write(self._tombstone_purger.purge(limit, ended_before_ms))
+
+    async def count_claims(self, space: str) -> int:
+        """Return the number of claims in a space, such as that of idempotency keys."""
+        prefix = self._layout.claims.key(space.encode())
+        (result,) = await self._require_open().read(
+            Get(prefix + b"\0", prefix + b"\1", count_only=True)
+        )
+        return result.count
+
+    async def count_ended_sagas(self) -> int:
+        """Return the number of ended sagas of which the log holds the journal or the id."""
+        ranges = self._layout.ended, self._layout.tombstones
+        results = await self._require_open().read(
+            *(Get(*key_range, count_only=True) for key_range in ranges)
+        )
+        return sum(result.count for result in results)
+
+    def _require_open(self) -> LogStore:
+        if self._store is None:
+            raise LogUnavailable(f"the decision log {self.location} is not open")
+        if self._pid != os.getpid():
+            raise ConfigurationError(
+                f"the decision log {self.location} was opened before this process was forked: open "
+                "one in the child, after the fork"
+            )
+        return self._store
+
+    async def _run_write(self, operation: Coroutine[Any, Any, _T]) -> _T:
+        """Run a write to completion even if its caller is cancelled. `close` waits for it."""
+        task = asyncio.get_running_loop().create_task(operation)
+        self._write_tasks.add(task)
+        task.add_done_callback(self._on_write_done)
+        return await asyncio.shield(task)
+
+    def _on_write_done(self, task: asyncio.Task[Any]) -> None:
+        self._write_tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # a cancelled caller never retrieves it, and asyncio would warn

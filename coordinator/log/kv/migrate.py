@@ -1,0 +1,179 @@
+"""Export and import of a key-value log, for `syncpoint log copy`.
+
+The copy keeps the identity of the original, so that recovery still recognizes in-doubt branches.
+Its key `log` is written last, so an interrupted copy is not a valid log and can be repeated. The
+original is fenced first, so processes that have it open can no longer write.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Protocol
+
+import msgspec
+
+from ...errors import ConfigurationError
+from ...model import LogId
+from ...stores.base import KeyValueStore, StoreIdentity
+from ...stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Delete,
+    Get,
+    KeyValue,
+    KVTransaction,
+    Put,
+)
+from ..base import PAGE_SIZE, LogIdentity
+from .bootstrap import FORMAT, MOVED_FORMAT, LogLabel, read_label, stamp_label
+from .keyspace import Keyspace, is_absent, is_unchanged
+
+KeyCopyProgress = Callable[[int], None]
+"""Callback that receives the number of keys copied so far."""
+KeyValuePairs = AsyncIterator[tuple[bytes, bytes]] | Iterable[tuple[bytes, bytes]]
+
+
+class KeyValueImporter:
+    """Writer of a new log into a key-value store."""
+
+    def __init__(
+        self, client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+    ) -> None:
+        self._client = client
+        self._location = location
+        self._layout = layout
+        self._origin = origin
+        self._marker = layout.everything.start + b"copying"
+        self._batch: list[Put] = []
+        self._bytes = 0
+        self.count = 0
+
+    async def begin(self, log: LogId) -> None:
+        """Reserve the location, which must be empty or hold an interrupted copy of the same log."""
+        everything = self._layout.everything
+        is_empty = Compare(
+            everything.start, CompareTarget.CREATED, CompareOperator.EQUAL, 0, everything.end
+        )
+        mark = Put(self._marker, log.encode())
+        is_same_log = Compare(
+            self._marker, CompareTarget.VALUE, CompareOperator.EQUAL, log.encode()
+        )
+        resume = KVTransaction((is_same_log, is_absent(self._layout.identity)), (mark,))
+        first = await self._client.perform(KVTransaction((is_empty,), (mark,)))
+        if not first.succeeded and not (await self._client.perform(resume)).succeeded:
+            raise ConfigurationError(
+                f"{self._location} holds a log, or unrelated keys: use an empty location"
+            )
+
+    async def add(self, key: bytes, value: bytes) -> None:
+        self._batch.append(Put(key, value))
+        self._bytes += len(key) + len(value)
+        limits = self._client.limits
+        if len(self._batch) >= limits.operations // 2 or self._bytes > limits.bytes // 2:
+            await self._flush()
+
+    async def _flush(self) -> None:
+        batch, self._batch, self._bytes = self._batch, [], 0
+        if batch:
+            await self._client.perform(KVTransaction(then=tuple(batch)), adds=True)
+            self.count += len(batch)
+
+    async def end(self, identity: LogIdentity, horizon: bytes) -> None:
+        """Write the horizon and the identity, which makes the copy a valid log."""
+        await self._flush()
+        new = LogLabel("decision log", FORMAT, identity.id)
+        label = stamp_label(new, self._origin, identity.created_ms)
+        changes = (
+            Put(self._layout.horizon, horizon),
+            Put(self._layout.identity, msgspec.json.encode(label)),
+            Delete(self._marker),
+        )
+        await self._client.perform(KVTransaction(then=changes))
+
+
+class KeyValueExporter:
+    """Reader of a key-value log that is being copied elsewhere."""
+
+    def __init__(self, client: KeyValueStore, location: object, layout: Keyspace) -> None:
+        self._client = client
+        self._location = location
+        self._layout = layout
+        self._label_pair: KeyValue | None = None
+
+    async def fence(self) -> tuple[LogIdentity, bytes]:
+        """Block all further writes, and return the log's identity and horizon. Idempotent."""
+        pairs = (await self._client.get(Get(self._layout.identity))).pairs
+        if not pairs:
+            raise ConfigurationError(f"there is no log at {self._location}: name the one to copy")
+        self._label_pair = pairs[0]
+        label = msgspec.json.decode(pairs[0].value, type=LogLabel)
+        if label.format != MOVED_FORMAT:
+            label = read_label(pairs[0], self._location)
+            await self._write_label(pairs[0], msgspec.structs.replace(label, format=MOVED_FORMAT))
+        horizon = (await self._client.get(Get(self._layout.horizon))).pairs[0].value
+        return LogIdentity(LogId(label.id), label.created_ms), horizon
+
+    async def release(self) -> None:
+        """Remove the fence after a failed copy."""
+        (marked,) = (await self._client.get(Get(self._layout.identity))).pairs
+        label = msgspec.json.decode(marked.value, type=LogLabel)
+        await self._write_label(marked, msgspec.structs.replace(label, format=FORMAT))
+
+    async def _write_label(self, pair: KeyValue, label: LogLabel) -> None:
+        step = KVTransaction(
+            (is_unchanged(pair.key, pair),), (Put(pair.key, msgspec.json.encode(label)),)
+        )
+        if not (await self._client.perform(step)).succeeded:
+            raise ConfigurationError(f"{self._location} was modified concurrently: try again")
+
+    async def iter_keys(self, layout: Keyspace) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield all keys, mapped to `layout`, except the identity, horizon and transient keys."""
+        for source_range, target_range in zip(
+            self._layout.copied_ranges, layout.copied_ranges, strict=True
+        ):
+            start = source_range.start
+            while True:
+                page = await self._client.get(Get(start, source_range.end, PAGE_SIZE // 10))
+                for pair in page.pairs:
+                    yield target_range.key(source_range.name(pair.key)), pair.value
+                if not page.more:
+                    break
+                start = page.pairs[-1].key + b"\0"
+
+
+class LogImporter(Protocol):
+    """Interface for writing a new log from keys and values; see `KeyValueImporter`."""
+
+    count: int
+
+    async def begin(self, log: LogId) -> None: ...
+
+    async def add(self, key: bytes, value: bytes) -> None: ...
+
+    async def end(self, identity: LogIdentity, horizon: bytes) -> None: ...
+
+
+async def import_log(
+    importer: LogImporter,
+    start: tuple[LogIdentity, bytes],
+    keys: KeyValuePairs,
+    progress: KeyCopyProgress,
+) -> int:
+    """Copy all keys into a new log, and return how many were copied."""
+    identity, horizon = start
+    await importer.begin(identity.id)
+    reported_at = time.monotonic()
+    async for key, value in keys if isinstance(keys, AsyncIterator) else _iterate_async(keys):
+        await importer.add(key, value)
+        if time.monotonic() - reported_at > 0.2:
+            reported_at = time.monotonic()
+            progress(importer.count)
+    await importer.end(identity, horizon)
+    return importer.count
+
+
+async def _iterate_async(keys: Iterable[tuple[bytes, bytes]]) -> AsyncIterator[tuple[bytes, bytes]]:
+    for pair in keys:
+        yield pair

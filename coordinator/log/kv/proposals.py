@@ -1,0 +1,374 @@
+"""Batching of one process's proposals: those that queue during a request share the next one.
+
+Each proposal is an independent conditional write within the batch. A request's cost grows with its
+operations, so the horizon is compared once, against the oldest id. Rejections are rare, so their
+reason is read afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Coroutine, Sequence
+
+from ...errors import LogFull, LogUnavailable, ProtocolError
+from ...stores.base import INITIAL_BACKOFF, MAX_BACKOFF, REQUEST_SECONDS, is_transient
+from ...stores.operations import KVOperation, KVTransaction, Put, PutIfAbsent
+from ...stores.retrying import KeysLocked, retry_until_timeout
+from ..base import (
+    BelowHorizon,
+    ClaimHeld,
+    LockNotHeld,
+    Proposal,
+    ProposalResult,
+    Recorded,
+    RecordUnreadable,
+)
+from ..group_commit import CommitDelay
+from ..rows import AWAITED, EncodedProposal, encode_proposal, pack_id, record_from_proposal
+from . import journals
+from .keyspace import (
+    Keyspace,
+    begins_with,
+    claim_name,
+    is_absent,
+    parse_claim_holder,
+    parse_horizon,
+    pending_value,
+    record_value,
+    require_record,
+)
+from .store import HorizonPassed, LogStore
+
+RECORD_OVERHEAD_BYTES = 1024
+"""Upper bound of the size of a record's keys and its pending value."""
+MIN_PIPELINED_BATCH = 24
+"""Number of queued proposals that are sent without waiting for the previous batch."""
+
+
+def build_proposal_step(encoded: EncodedProposal, layout: Keyspace) -> KVTransaction:
+    """Build the write that records a proposal unless a record, claim or lock blocks it.
+
+    The enclosing request compares the horizon.
+    """
+    record = layout.records.key(encoded.id)
+    compares = [is_absent(record)]
+    changes = [Put(record, record_value(encoded.answer, encoded.decision))]
+    if encoded.unfinished:
+        changes.append(
+            Put(
+                layout.pending.key(encoded.id),
+                pending_value(encoded.answer, encoded.pending_branches),
+            )
+        )
+    for claim in dict.fromkeys(encoded.claims):
+        name = claim_name(claim)
+        key = layout.claims.key(name)
+        compares.append(is_absent(key))
+        changes.append(Put(key, record_value(encoded.answer, encoded.id + encoded.attachment)))
+        changes.append(Put(layout.claims_by_age.key(encoded.id + name), b""))
+    if encoded.sagas:
+        awaits = encoded.id if encoded.answer == AWAITED else b""
+        free, puts_for_sagas = journals.build_starts(encoded.sagas, awaits, layout)
+        compares += free
+        changes += puts_for_sagas
+    for lock in encoded.locks:
+        compares += begins_with(layout.attempts.key(claim_name(lock.claim)), pack_id(lock.ticket))
+    return KVTransaction(tuple(compares), tuple(changes))
+
+
+class PendingProposal:
+    """A queued proposal and the future of its caller, who waits until `deadline` at most."""
+
+    def __init__(self, proposal: Proposal, store: LogStore, deadline: float) -> None:
+        """Encode the proposal. Raises `ProtocolError` if it cannot be stored."""
+        try:
+            encoded = encode_proposal(proposal, store.identity.id)
+            self.value = record_value(encoded.answer, encoded.decision)
+            pending = (
+                pending_value(encoded.answer, encoded.pending_branches)
+                if encoded.unfinished
+                else b""
+            )
+            step = build_proposal_step(encoded, store.layout) if encoded.involves_keys else None
+        except ValueError as error:
+            raise ProtocolError(f"the log cannot record this decision: {error}") from error
+        self.step: KVOperation
+        self.keys: Sequence[bytes] = ()
+        """The keys that it writes besides its record, such as claims and saga ids."""
+        self.bytes = RECORD_OVERHEAD_BYTES + len(encoded.decision)
+        if step is None:  # fast path for the common case
+            layout = store.layout
+            self.step = PutIfAbsent(
+                layout.records.key(encoded.id), self.value, layout.pending.key(encoded.id), pending
+            )
+            self.operations = 1 + bool(pending)
+        else:
+            self.step = step
+            self.operations = len(step.then) + len(encoded.locks)
+            self.keys = [operation.key for operation in step.then[1:] if isinstance(operation, Put)]
+            puts = (operation for operation in step.then[1:] if isinstance(operation, Put))
+            self.bytes += sum(len(operation.key) + len(operation.value) for operation in puts)
+        self.id = encoded.id
+        self.encoded = encoded
+        self.proposal = proposal
+        self.deadline = deadline
+        self.future: asyncio.Future[ProposalResult] = asyncio.get_running_loop().create_future()
+        self.may_be_written = False
+        self.duplicates: list[PendingProposal] = []
+        """Later proposals for the same id that arrived before this one was sent."""
+        limits = store.limits
+        is_too_wide = self.operations > limits.operations // 2
+        # Keys that are only compared take operations too.
+        self.operations = max(self.operations, limits.count_operations(self.step))
+        if self.bytes > limits.value_bytes or is_too_wide or not limits.fits(self.operations):
+            raise ProtocolError(
+                f"the log cannot record this decision: with {len(encoded.claims)} claims and "
+                f"{len(encoded.sagas)} sagas it has {self.bytes} bytes, more than fits in one "
+                "request: attach less"
+            )
+
+
+async def explain_rejection(
+    store: LogStore, encoded: EncodedProposal, tried: bytes | None = None
+) -> ProposalResult | None:
+    """Return what blocks a proposal, in the order of `DecisionLog.propose`, or None.
+
+    A record whose value equals `tried` was written by this proposal, whose response was lost.
+    """
+    layout, claims = store.layout, dict.fromkeys(encoded.claims)
+    keys = (layout.claims.key(claim_name(claim)) for claim in claims)
+    record, pending, horizon, *held = await store.read_keys(
+        layout.records.key(encoded.id), layout.pending.key(encoded.id), layout.horizon, *keys
+    )
+    if record is not None:
+        ours = record.value == tried
+        return Recorded(require_record(encoded.id, record, pending, store.identity.id), ours)
+    horizon_id = parse_horizon(horizon)
+    if encoded.id < pack_id(horizon_id):
+        return BelowHorizon(horizon_id)
+    for claim, holder in zip(claims, held, strict=True):
+        if holder is not None:
+            return ClaimHeld(claim, parse_claim_holder(holder))
+    for start in encoded.sagas:
+        run = await journals.find_conflicting_run(store, start)
+        if run is not None:
+            return ClaimHeld(start.claim, run)
+    for lock in encoded.locks:
+        (attempt,) = await store.read_keys(layout.attempts.key(claim_name(lock.claim)))
+        if attempt is None or not attempt.value.startswith(pack_id(lock.ticket)):
+            return LockNotHeld(lock.claim)
+    return None
+
+
+class ProposalQueue:
+    """The proposal queue of one open log, and the tasks that send it in batches."""
+
+    def __init__(self, store: LogStore) -> None:
+        self._store = store
+        self._queue: deque[PendingProposal] = deque()
+        self._batches_in_flight = 0
+        self._delay = CommitDelay()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._horizon = b""
+        """A lower bound of the log's horizon."""
+
+    def submit(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
+        """Queue a proposal. It is proposed even if the returned future is cancelled."""
+        job = PendingProposal(
+            proposal, self._store, asyncio.get_running_loop().time() + REQUEST_SECONDS
+        )
+        if job.id < self._horizon:
+            self._start(self._resolve_rejection(job))
+        else:
+            self._queue.append(job)
+            self._start_batch()
+        return job.future
+
+    async def drain(self) -> None:
+        """Wait until every submitted proposal has a result."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _start_batch(self) -> None:
+        if self._can_send(in_flight=self._batches_in_flight):
+            self._batches_in_flight += 1
+            self._start(self._send_batches())
+
+    def _can_send(self, *, in_flight: int) -> bool:
+        if in_flight:
+            return (
+                in_flight < self._store.limits.concurrency
+                and len(self._queue) >= MIN_PIPELINED_BATCH
+            )
+        return bool(self._queue)
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _send_batches(self) -> None:
+        backoff = INITIAL_BACKOFF
+        try:
+            while self._can_send(in_flight=self._batches_in_flight - 1):
+                ready = asyncio.Event()
+                self._delay.wait(ready.set)
+                await ready.wait()
+                if not self._queue:
+                    return  # a concurrent batch took them all
+                jobs = self._take_batch()
+                oldest = min(job.id for job in jobs)
+                try:
+                    outcomes = await self._store.write_once(
+                        [job.step for job in jobs], oldest=oldest
+                    )
+                except HorizonPassed:
+                    for job in jobs:
+                        self._start(self._resolve_rejection(job))
+                    continue
+                except KeysLocked:
+                    for job in jobs:
+                        self._start(self._propose_separately(job))
+                    continue
+                except Exception as error:
+                    self._retry_or_fail(jobs, error)
+                    await asyncio.sleep(random.uniform(backoff / 2, backoff))
+                    backoff = min(backoff * 2, MAX_BACKOFF)
+                    continue
+                backoff = INITIAL_BACKOFF
+                for job, outcome in zip(jobs, outcomes, strict=True):
+                    if outcome.succeeded:
+                        self._complete(
+                            job, Recorded(record_from_proposal(job.proposal), created=True)
+                        )
+                    else:
+                        self._start(self._resolve_rejection(job))
+        finally:
+            self._batches_in_flight -= 1
+
+    async def _propose_separately(self, job: PendingProposal) -> None:
+        """Retry one job of a step that met a lock, so that it delays no other proposal."""
+        error: Exception = LogUnavailable("timed out waiting for a lock in the decision log")
+
+        async def attempt(_: float) -> bool:
+            nonlocal error
+            try:
+                (outcome,) = await self._store.write_once([job.step], oldest=job.id)
+            except HorizonPassed:
+                return False
+            except KeysLocked as locked:
+                error = locked
+                raise
+            except BaseException:
+                job.may_be_written = True
+                raise
+            return outcome.succeeded
+
+        seconds = max(job.deadline - asyncio.get_running_loop().time(), MAX_BACKOFF)
+        try:
+            async with asyncio.timeout(seconds):
+                is_recorded = await retry_until_timeout(seconds, attempt)
+        except Exception as failure:
+            for waiting in (job, *job.duplicates):
+                _set_exception(waiting, error if isinstance(failure, TimeoutError) else failure)
+            return
+        if is_recorded:
+            self._complete(job, Recorded(record_from_proposal(job.proposal), created=True))
+        else:
+            await self._resolve_rejection(job)
+
+    def _take_batch(self) -> list[PendingProposal]:
+        """Dequeue the next jobs that fit in one request, which may write each key only once."""
+        jobs: dict[bytes, PendingProposal] = {}
+        deferred: list[PendingProposal] = []
+        taken: set[bytes] = set()
+        limits = self._store.limits
+        size, largest, total = 0, 0, 0
+        while self._queue:
+            job = self._queue[0]
+            size += job.bytes
+            largest, total = max(largest, job.operations), total + job.operations
+            # A large value costs one more operation.
+            operations = total + 1 if limits.counts_every_key else len(jobs) + largest
+            if jobs and (size > limits.bytes or operations + 1 >= limits.operations):
+                break
+            self._queue.popleft()
+            if job.id in jobs:
+                jobs[job.id].duplicates.append(job)
+            elif job.id in taken or not taken.isdisjoint(job.keys):
+                deferred.append(job)
+                taken.add(job.id)
+            else:
+                jobs[job.id] = job
+            taken.update(job.keys)
+        self._queue.extendleft(reversed(deferred))
+        # Jobs that remain queued have already waited.
+        self._delay.siblings = 0 if self._queue else len(jobs) - 1
+        return list(jobs.values())
+
+    async def _resolve_rejection(self, job: PendingProposal) -> None:
+        """Find out why a job was rejected. If nothing blocks it any more, queue it again."""
+        try:
+            answer = await explain_rejection(
+                self._store, job.encoded, job.value if job.may_be_written else None
+            )
+        except Exception as error:
+            for waiter in (job, *job.duplicates):
+                _set_exception(waiter, error)
+            return
+        if isinstance(answer, BelowHorizon):
+            self._horizon = max(self._horizon, pack_id(answer.horizon))
+        if answer is None:
+            self._queue.append(job)
+            self._start_batch()
+        else:
+            self._complete(job, answer)
+
+    def _complete(self, job: PendingProposal, answer: ProposalResult) -> None:
+        duplicates, job.duplicates = job.duplicates, []
+        _set_result(job, answer)
+        if isinstance(answer, ClaimHeld | LockNotHeld):
+            # This does not apply to the duplicates, which may abort or have other claims.
+            self._queue.extendleft(reversed(duplicates))
+            self._start_batch()
+            return
+        for duplicate in duplicates:
+            _set_result(
+                duplicate,
+                Recorded(answer.record, False) if isinstance(answer, Recorded) else answer,
+            )
+
+    def _retry_or_fail(self, jobs: list[PendingProposal], error: Exception) -> None:
+        """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
+        waiting = [waiter for job in jobs for waiter in (job, *job.duplicates)]
+        for job in waiting:
+            job.may_be_written, job.duplicates = True, []
+        if not is_transient(error):
+            for job in waiting:
+                _set_exception(job, error)
+            return
+        now = asyncio.get_running_loop().time()
+        waiting += self._queue
+        self._queue = deque(job for job in waiting if now < job.deadline)
+        for job in waiting:
+            if now >= job.deadline:
+                _set_exception(job, error)
+
+
+def _set_result(job: PendingProposal, answer: ProposalResult) -> None:
+    if not job.future.done():  # its caller was cancelled
+        job.future.set_result(answer)
+
+
+def _set_exception(job: PendingProposal, error: Exception) -> None:
+    """Fail a job with its own copy of the error, because each caller adds a traceback to it.
+
+    `nothing_written` is never copied: an earlier attempt may have been written.
+    """
+    if not job.future.done():
+        kind = type(error) if isinstance(error, LogFull | RecordUnreadable) else LogUnavailable
+        copy = kind(str(error))
+        copy.__cause__ = error
+        job.future.set_exception(copy)

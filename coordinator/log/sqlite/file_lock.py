@@ -1,0 +1,119 @@
+"""The inter-process lock file of an SQLite log.
+
+SQLite uses POSIX locks, which are lost when any code in the process opens and closes one of the
+database's files. Two processes could then both record a decision. An `flock` belongs to its
+descriptor, so it survives that, and the kernel releases it when the process dies. It is held for
+one transaction at a time.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from ...errors import LogUnavailable
+
+_INITIAL_BACKOFF = 0.0001
+_MAX_BACKOFF = 0.001
+MAX_NOTE_BYTES = 100
+_MAX_MTIME_RESOLUTION_NS = 3_000_000_000
+"""Upper bound of the timestamp resolution of file systems. Most have a few milliseconds."""
+
+
+class FileLock:
+    """An exclusive lock between processes, and between connections of one process."""
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the lock file, which is never removed. Raises `OSError`."""
+        self.path = path
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.identity = _file_identity(os.fstat(self._descriptor))
+
+    def acquire(self, timeout_seconds: float) -> None:
+        """Wait for the lock. Raises `LogUnavailable` after `timeout_seconds`.
+
+        This polls because a blocking `flock` has no timeout, so one stopped process would block all
+        others indefinitely.
+        """
+        backoff = _INITIAL_BACKOFF
+        deadline = 0.0
+        while True:
+            try:
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                now = time.monotonic()
+                deadline = deadline or now + timeout_seconds
+                if now >= deadline:
+                    raise LogUnavailable(
+                        f"another process has held {self.path} for {timeout_seconds} s: it may be "
+                        "stopped or its disk may hang"
+                    ) from None
+                time.sleep(backoff)
+                backoff = min(backoff * 1.5, _MAX_BACKOFF)
+            except OSError as error:
+                raise LogUnavailable(f"{self.path} cannot be locked: {error}") from error
+            else:
+                return
+
+    def release(self) -> None:
+        """Release the lock."""
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+
+    def write_note(self, horizon: str) -> None:
+        """Store a note in the lock file with the log's horizon, once that is durable in the log."""
+        with suppress(
+            OSError
+        ):  # best effort: the note only helps to detect a stale copy of the log
+            os.pwrite(self._descriptor, horizon.encode(), 0)
+            os.ftruncate(self._descriptor, len(horizon))
+
+    def read_note(self) -> str:
+        """Return the note in the lock file, or an empty string."""
+        return os.pread(self._descriptor, MAX_NOTE_BYTES, 0).decode(errors="replace")
+
+    def close(self) -> None:
+        """Close the descriptor, which releases the lock unless a forked process shares it."""
+        os.close(self._descriptor)
+
+
+class MovedFileDetector:
+    """Detector for log files that were moved, deleted or replaced while open."""
+
+    def __init__(self, path: Path, lock: FileLock) -> None:
+        self._directory = path.parent
+        self._opened = {path: _file_identity(os.stat(path)), lock.path: lock.identity}
+        self._stable_state: tuple[int, ...] | None = None
+        """The directory's state when it had been unchanged for a while with the files in place."""
+
+    def replaced_inode(self, path: Path) -> int | None:
+        """Return the inode that was opened at `path`, if that file is no longer there."""
+        with suppress(OSError):
+            if _file_identity(os.stat(path)) == self._opened[path]:
+                return None
+        return self._opened[path][1]
+
+    def files_in_place(self) -> bool:
+        """Return whether the files are still at their paths.
+
+        One `stat` usually suffices, because a directory's mtime changes with any of its entries.
+        """
+        try:
+            directory = os.stat(self._directory)
+            state = (*_file_identity(directory), directory.st_mtime_ns)
+            if state == self._stable_state:
+                return True
+            if any(_file_identity(os.stat(path)) != known for path, known in self._opened.items()):
+                return False
+        except OSError:
+            return False
+        # Two changes within the timestamp resolution leave the same mtime.
+        is_stable = time.time_ns() - directory.st_mtime_ns > _MAX_MTIME_RESOLUTION_NS
+        self._stable_state = state if is_stable else None
+        return True
+
+
+def _file_identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino

@@ -1,0 +1,295 @@
+"""Export of an SQLite log as the keys of a key-value log, for `syncpoint log copy`.
+
+No other process has the file open during the export. It is marked as moved and never used again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import apsw
+import msgspec
+
+from ...model import Claim, LogId
+from ...runtime.files import fsync_path
+from ..base import Incident, LogIdentity, RegisteredResource, Word
+from ..codec import TRANSACTION_BYTES, pack_transaction
+from ..kv import claims, journals, tombstones
+from ..kv.keyspace import (
+    UNRESOLVED,
+    KeyRange,
+    Keyspace,
+    claim_name,
+    is_unresolved,
+    parse_answer,
+    pending_value,
+    record_value,
+)
+from ..rows import AWAITED, pack_id
+from . import schema
+from .file import (
+    check_location,
+    read_identity,
+    read_schema_version,
+    translate_error,
+    unusable_log_error,
+)
+from .file_copy import hold_file_lock, temporary_sibling, translate_write_errors
+from .store import SQLiteStore
+
+ExportedPairs = Iterator[tuple[bytes, bytes]]
+
+
+@contextmanager
+def open_for_export(path: Path) -> Iterator[apsw.Connection]:
+    """Mark the log as moved and yield a connection. The mark is undone if the block raises.
+
+    This can be repeated after a crash. Raises `ConfigurationError` if another process has the log
+    open.
+    """
+    if not path.exists():
+        raise unusable_log_error(path, "it does not exist", "name the log that is to be copied")
+    connection: apsw.Connection | None = None
+    with hold_file_lock(path):
+        try:
+            connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
+            # Leaving WAL mode succeeds only for the sole connection.
+            connection.pragma("journal_mode", "delete")
+            if connection.pragma("user_version") != schema.MOVED_VERSION:
+                read_schema_version(connection, path)
+            connection.pragma("user_version", schema.MOVED_VERSION)
+            try:
+                yield connection
+            except BaseException:
+                connection.pragma("user_version", schema.VERSION)
+                raise
+        except (apsw.BusyError, apsw.LockedError) as error:
+            raise unusable_log_error(
+                path, "another process has it open", "end all that use it, and try again"
+            ) from error
+        except apsw.Error as error:
+            system_errno = 0 if connection is None else connection.system_errno
+            raise translate_error(error, system_errno, path) from error
+        finally:
+            if connection is not None:
+                connection.close(True)
+
+
+def export_keys(connection: apsw.Connection, path: Path, layout: Keyspace) -> ExportedPairs:
+    """Yield all data except the identity and the horizon, as keys and values."""
+    identity = read_identity(connection, path)
+    yield from _export_records(connection, layout)
+    yield from _export_claims(connection, layout)
+    yield from _export_sagas(connection, layout)
+    store = SQLiteStore(connection, identity.id)
+    store.begin()
+    for resource in store.resources():
+        yield layout.resources.key(resource.name.encode()), msgspec.json.encode(resource)
+    for name, value in store.remembered().items():
+        yield layout.metadata.key(name.encode()), value.encode()
+    for incident in store.incidents():
+        yield layout.incidents.key(incident.gid.encode()), msgspec.json.encode(incident)
+    for word in store.words():
+        yield layout.operator_decisions.key(word.subject.encode()), msgspec.json.encode(word)
+
+
+def read_identity_and_horizon(connection: apsw.Connection, path: Path) -> tuple[LogIdentity, bytes]:
+    """Return the log's identity and its packed horizon."""
+    horizon: bytes = connection.execute("SELECT horizon FROM log").get
+    return read_identity(connection, path), horizon
+
+
+def _export_records(connection: apsw.Connection, layout: Keyspace) -> ExportedPairs:
+    rows = connection.execute(
+        "SELECT id, CAST(decision AS BLOB), CAST(unmarked AS BLOB), answer, unfinished FROM record"
+    )
+    for id, decision, pending, answer, unfinished in rows:
+        yield layout.records.key(id), record_value(answer, decision)
+        if unfinished:
+            yield layout.pending.key(id), pending_value(answer, pending)
+
+
+def _export_claims(connection: apsw.Connection, layout: Keyspace) -> ExportedPairs:
+    rows = connection.execute(
+        "SELECT space, key, holder, attachment, answer FROM claim "
+        "LEFT JOIN record ON record.id = holder"
+    )
+    for space, key, holder, attachment, answer in rows:
+        name = claim_name(Claim(space, key))
+        state = AWAITED if answer == AWAITED else None
+        yield layout.claims.key(name), record_value(state, holder + attachment)
+        yield layout.claims_by_age.key(holder + name), b""
+    rows = connection.execute("SELECT space, key, id, timeout_ms, member FROM attempt")
+    for space, key, id, timeout_ms, member in rows:
+        name = claim_name(Claim(space, key))
+        yield layout.attempts.key(name), claims.encode_attempt(id, timeout_ms, member)
+        yield layout.attempts_by_age.key(id + name), b""
+
+
+def _export_sagas(connection: apsw.Connection, layout: Keyspace) -> ExportedPairs:
+    rows = connection.execute("SELECT run, id, definition, body, awaits, ended_ms FROM saga")
+    for run, saga, definition, body, awaits, ended_ms in rows:
+        yield layout.sagas.key(saga.encode()), run
+        yield layout.runs.key(run), journals.encode_run(saga, definition, body, awaits or b"")
+        if awaits:
+            yield layout.awaiting.key(awaits + run), saga.encode()
+        elif ended_ms is None:
+            yield layout.active_runs.key(run), b""
+        else:
+            for put in journals.build_end_puts(run, ended_ms, layout):
+                yield put.key, put.value
+    for run, system_errno, entry in connection.execute("SELECT run, number, entry FROM entry"):
+        yield journals.entry_key(run, system_errno, layout), entry
+    rows = connection.execute("SELECT id, run, definition, body, ended_ms FROM saga_id")
+    for saga, run, definition, body, ended_ms in rows:
+        for put in tombstones.build_puts(saga, run, definition, body, ended_ms, layout):
+            yield put.key, put.value
+
+
+KEYSPACE = Keyspace("log")
+"""The key layout in which the importer expects its input."""
+
+
+def check_target(path: Path) -> None:
+    """Raise `ConfigurationError` if the path exists or cannot hold a log."""
+    check_location(path)
+    if path.exists():
+        raise unusable_log_error(path, "it is there already", "name a new file")
+
+
+@contextmanager
+def open_importer(path: Path) -> Iterator[SQLiteImporter]:
+    """Yield an importer, and move the new log to `path` if the block succeeds.
+
+    Raises `ConfigurationError` if the path exists or cannot hold a log.
+    """
+    with hold_file_lock(path), temporary_sibling(path) as temporary:
+        check_target(path)
+        connection = apsw.Connection(os.fspath(temporary), flags=apsw.SQLITE_OPEN_READWRITE)
+        try:
+            yield SQLiteImporter(connection)
+            connection.pragma("journal_mode", "wal")
+        except apsw.Error as error:
+            raise translate_error(error, connection.system_errno, path) from error
+        finally:
+            connection.close(True)
+        with translate_write_errors(str(path)):
+            fsync_path(temporary)
+            os.rename(temporary, path)
+            fsync_path(path.parent)
+
+
+class SQLiteImporter:
+    """A `LogImporter` for SQLite. Keys must arrive in the order of `Keyspace.copied_ranges`."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._handlers: dict[KeyRange, Callable[[bytes, bytes], object]] = {
+            KEYSPACE.records: self._import_record,
+            KEYSPACE.pending: self._import_pending,
+            KEYSPACE.claims: self._import_claim,
+            KEYSPACE.attempts: self._import_attempt,
+            KEYSPACE.runs: self._import_run,
+            KEYSPACE.entries: self._import_entry,
+            KEYSPACE.active_runs: self._import_active_run,
+            KEYSPACE.ended: self._import_end_time,
+            KEYSPACE.tombstones: self._import_tombstone,
+            KEYSPACE.metadata: self._import_metadata,
+        }
+        self.count = 0
+
+    async def begin(self, log: LogId) -> None:
+        """Create the tables. The file is new, so there can be no conflict."""
+        # `open_importer` deletes the file after any error, and syncs it at the end.
+        for setting in ("journal_mode = OFF", "synchronous = OFF"):
+            self._connection.execute(f"PRAGMA {setting}")
+        tables = schema.TABLES, schema.METADATA_TABLE, schema.TOMBSTONE_TABLE, schema.FINISHED_INDEX
+        self._connection.execute(f"BEGIN; {' '.join(tables)}")
+        self._execute("INSERT INTO log VALUES (1, ?, 0, x'')", log)
+        self._store = SQLiteStore(self._connection, log)
+
+    async def add(self, key: bytes, value: bytes) -> None:
+        self.count += 1
+        key_range = next(
+            candidate
+            for candidate in KEYSPACE.copied_ranges
+            if candidate.start <= key < candidate.end
+        )
+        if key_range in self._handlers:
+            self._handlers[key_range](key_range.name(key), value)
+        elif key_range == KEYSPACE.resources:
+            self._import_resource(msgspec.json.decode(value, type=RegisteredResource))
+        elif key_range == KEYSPACE.incidents:
+            self._store.report(msgspec.json.decode(value, type=Incident))
+        elif key_range == KEYSPACE.operator_decisions:
+            self._store.give_word(msgspec.json.decode(value, type=Word))
+        # The other ranges are indexes of the same data.
+
+    async def end(self, identity: LogIdentity, horizon: bytes) -> None:
+        """Write the horizon and the file header, which makes the file a valid log."""
+        # An interrupted purge in the original may have left entries without their run.
+        self._execute("DELETE FROM entry WHERE run NOT IN (SELECT run FROM saga)")
+        self._execute("UPDATE log SET created_ms = ?, horizon = ?", identity.created_ms, horizon)
+        for setting in (
+            f"application_id = {schema.APPLICATION_ID}",
+            f"user_version = {schema.VERSION}",
+        ):
+            self._connection.execute(f"PRAGMA {setting}")
+        self._connection.execute("COMMIT")
+
+    def _execute(self, statement: str, *values: str | int | bytes | None) -> None:
+        self._connection.execute(statement, values)
+
+    def _import_record(self, id: bytes, value: bytes) -> None:
+        insert = "INSERT INTO record VALUES (?, ?, x'', ?, 0)"
+        self._execute(insert, id, value[1:], parse_answer(value))
+
+    def _import_pending(self, id: bytes, value: bytes) -> None:
+        branches = value.removeprefix(UNRESOLVED) if is_unresolved(value) else value
+        self._execute("UPDATE record SET unmarked = ?, unfinished = 1 WHERE id = ?", branches, id)
+
+    def _import_claim(self, name: bytes, value: bytes) -> None:
+        space, _, key = name.decode().partition("\0")
+        holder, attachment = value[1 : 1 + TRANSACTION_BYTES], value[1 + TRANSACTION_BYTES :]
+        self._execute("INSERT INTO claim VALUES (?, ?, ?, ?)", space, key, holder, attachment)
+
+    def _import_attempt(self, name: bytes, value: bytes) -> None:
+        space, _, key = name.decode().partition("\0")
+        attempt = claims.decode_attempt(value)
+        id = pack_id(attempt.transaction)
+        insert = "INSERT INTO attempt VALUES (?, ?, ?, ?, ?)"
+        self._execute(insert, space, key, id, attempt.timeout_ms, attempt.member)
+
+    def _import_run(self, run: bytes, value: bytes) -> None:
+        start = journals.decode_run(value)
+        insert = "INSERT INTO saga VALUES (?, ?, ?, ?, ?, NULL)"
+        awaits = start.awaits or None
+        self._execute(insert, run, start.saga, start.definition, start.body, awaits)
+
+    def _import_entry(self, name: bytes, entry: bytes) -> None:
+        run, number = name[:TRANSACTION_BYTES], int.from_bytes(name[TRANSACTION_BYTES:], "big")
+        self._execute("INSERT INTO entry VALUES (?, ?, ?)", run, number, entry)
+
+    def _import_active_run(self, run: bytes, _: bytes) -> None:
+        self._execute("UPDATE saga SET awaits = NULL WHERE run = ?", run)
+
+    def _import_end_time(self, run: bytes, when: bytes) -> None:
+        ended_ms = int.from_bytes(when, "big")
+        self._execute("UPDATE saga SET awaits = NULL, ended_ms = ? WHERE run = ?", ended_ms, run)
+
+    def _import_tombstone(self, name: bytes, value: bytes) -> None:
+        tombstone = tombstones.decode(name.decode(), value)
+        start, run = tombstone.start, pack_id(tombstone.start.run)
+        insert = "INSERT INTO saga_id VALUES (?, ?, ?, ?, ?)"
+        self._execute(insert, start.saga, run, start.definition, start.body, tombstone.ended_ms)
+
+    def _import_metadata(self, name: bytes, value: bytes) -> None:
+        self._store.remember(name.decode(), value.decode())
+
+    def _import_resource(self, resource: RegisteredResource) -> None:
+        clear = pack_transaction(resource.clear)
+        insert = "INSERT INTO resource VALUES (?, ?, ?, ?)"
+        self._execute(insert, resource.name, resource.identity, clear, resource.swept_ms)

@@ -1,0 +1,84 @@
+"""Decision log in ZooKeeper, shared by processes on many machines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+
+from ..errors import one_line
+from ..participant import Finding, Level
+from ..stores.zookeeper.client import ZooKeeperStatus, ZooKeeperStore, query_status
+from ..stores.zookeeper.url import ZooKeeperURL
+from .check import must_change
+from .kv.unidentified import UnidentifiedStoreLog
+
+_TIMEOUT = 2.0
+_MIN_VERSION = (3, 8)
+_NODE_WARNING_THRESHOLD = 1_000_000
+"""At 600 bytes each, this many znodes fill more than half of a server's default heap."""
+
+StatusResult = ZooKeeperStatus | str | None
+"""A server's status, the reason why it is unreachable, or None if it rejects status queries."""
+
+
+async def check_servers(location: ZooKeeperURL) -> list[Finding]:
+    """Query the status of every server and return the findings."""
+    queries = (_query_status(endpoint, location) for endpoint in location.endpoints)
+    results = await asyncio.gather(*queries)
+    return list(evaluate_statuses(dict(zip(location.endpoints, results, strict=True))))
+
+
+async def _query_status(endpoint: str, location: ZooKeeperURL) -> StatusResult:
+    try:
+        return await query_status(endpoint, location, _TIMEOUT)
+    except (OSError, TimeoutError) as error:
+        return one_line(error) or f"no answer within {_TIMEOUT:g} s"
+
+
+def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
+    """Yield the findings for the status results, which are keyed by endpoint."""
+    for endpoint, result in results.items():
+        if isinstance(result, str):
+            message = f"{endpoint} cannot be reached: {result}"
+            fix = "start it, or take it out of the log's URL: the loss of another one stops the log"
+            yield Finding("servers", Level.NOTE, message, fix)
+    statuses = {
+        endpoint: value for endpoint, value in results.items() if isinstance(value, ZooKeeperStatus)
+    }
+    for endpoint, status in statuses.items():
+        if status.version < _MIN_VERSION:
+            version = ".".join(map(str, status.version))
+            message = f"{endpoint} is ZooKeeper {version}: a log needs 3.8 or later"
+            yield must_change(
+                "version", message, "upgrade it, or use another location in the log's URL"
+            )
+    if any(status.mode == "standalone" for status in statuses.values()):
+        message = "a single server holds the log: it is lost with that machine"
+        yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
+    elif statuses:
+        servers = ", ".join(f"{endpoint} ({status.mode})" for endpoint, status in statuses.items())
+        yield Finding("servers", Level.OK, f"ZooKeeper at {servers}")
+    nodes = max((status.nodes for status in statuses.values()), default=0)
+    if nodes > _NODE_WARNING_THRESHOLD:
+        message = (
+            f"{nodes} znodes of all applications take over {nodes * 600 // 1_000_000} MB of heap"
+        )
+        yield Finding("space", Level.NOTE, message, "increase the heap of every server (-Xmx)")
+
+
+class ZooKeeperLog(UnidentifiedStoreLog):
+    """A decision log below a path in ZooKeeper."""
+
+    location: ZooKeeperURL
+
+    def __init__(self, location: ZooKeeperURL) -> None:
+        super().__init__(location, location.prefix)
+
+    def _connect(self) -> ZooKeeperStore:
+        return ZooKeeperStore(self.location)
+
+    async def _check_servers(self, client: ZooKeeperStore) -> list[Finding]:
+        return await check_servers(self.location)
+
+
+__all__ = ["ZooKeeperLog"]

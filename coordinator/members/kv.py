@@ -1,0 +1,404 @@
+"""Membership in a key-value store: each process rewrites its own key four times a second.
+
+Nothing depends on another machine's clock or on a lease. Every process watches the keys with its
+own monotonic clock. A member whose key has not changed for its `failure_detection_timeout` is
+presumed dead, and its key is removed. A process that was only paused writes the key again when it
+resumes, and finds in the log what others have decided meanwhile. It keeps its locks: see `holders`.
+
+Silence is counted only while this process can write, and restarts from zero after a failed write. A
+store that is full or electing a leader silences all members, which says nothing about their health.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+
+import msgspec
+
+from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
+from ..model import MemberId
+from ..stores.base import KeyValueStore
+from ..stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Delete,
+    Get,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    Put,
+)
+from .base import Heartbeat, advance_clock, check_can_join
+from .holders import HolderRegistration, HolderRegistry
+from .processes import has_exited, identify_process
+
+KEEPALIVE_SECONDS = 0.3
+"""Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
+MIN_FAILURE_TIMEOUT = 1.0
+"""The default and minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. A member
+whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earlier.
+"""
+REQUEST_SECONDS = 1.0
+JOIN_SECONDS = 5.0
+"""After a deployment many processes start at once, and the store is slow."""
+MAX_REMOVED = 100
+MAX_REMEMBERED = 1000
+REGISTRATION_REFRESH_SECONDS = 600.0
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Heartbeat)
+
+
+class _ObservedMember(msgspec.Struct):
+    """A member's key as last read, and the time for which it has been unchanged."""
+
+    pair: KeyValue
+    is_confirmed: bool
+    """True if the key was seen to change, which proves that its process was alive."""
+    silent_seconds: float = 0.0
+
+    @property
+    def timeout(self) -> float:
+        """The silence that the member's own heartbeat asks others to tolerate."""
+        return max(
+            _decode_heartbeat(self.pair.value).failure_detection_timeout, MIN_FAILURE_TIMEOUT
+        )
+
+    @property
+    def is_dead(self) -> bool:
+        return self.silent_seconds >= MIN_FAILURE_TIMEOUT and self.silent_seconds >= self.timeout
+
+
+class FailureDetector:
+    """Decides from successive reads of the member keys which members are alive.
+
+    It does no I/O and reads no clock. `own` is the key of this process, which is known to be alive.
+    """
+
+    def __init__(self, own: bytes = b"") -> None:
+        self._own_key = own
+        self._members: dict[bytes, _ObservedMember] = {}
+        self._has_observed = False
+
+    def observe(
+        self, pairs: Iterable[KeyValue], elapsed: float, *, is_latest: bool = False
+    ) -> None:
+        """Record the current keys, after `elapsed` seconds that count as silence.
+
+        `is_latest` means that no later response has overtaken this one. A lower revision then
+        counts as a change too: heartbeats are not durable, and their revisions go back after a
+        failover.
+        """
+        previous, self._members = self._members, {}
+        for pair in pairs:
+            observed = previous.get(pair.key)
+            if (
+                observed is None
+                or observed.pair.modified < pair.modified
+                or (is_latest and observed.pair.modified != pair.modified)
+            ):
+                # A key that was not there before was written since.
+                observed = _ObservedMember(
+                    pair, is_confirmed=self._has_observed or pair.key == self._own_key
+                )
+            else:
+                observed.silent_seconds += elapsed
+            self._members[pair.key] = observed
+        self._has_observed = True
+
+    def reset_silence(self) -> None:
+        """Reset the silence of all members, after a period in which writes failed."""
+        for observed in self._members.values():
+            observed.silent_seconds = 0.0
+
+    @property
+    def live(self) -> list[KeyValue]:
+        return [observed.pair for observed in self._members.values() if not observed.is_dead]
+
+    @property
+    def dead(self) -> list[KeyValue]:
+        return [observed.pair for observed in self._members.values() if observed.is_dead]
+
+    @property
+    def is_settled(self) -> bool:
+        """True once every member is either confirmed alive or presumed dead."""
+        return all(observed.is_confirmed or observed.is_dead for observed in self._members.values())
+
+    @property
+    def confirmed(self) -> list[KeyValue]:
+        """The keys that were seen to change, and whose heartbeats were therefore fresh."""
+        return [observed.pair for observed in self._members.values() if observed.is_confirmed]
+
+    @property
+    def longest_timeout(self) -> float:
+        """The longest silence that any member asks others to tolerate."""
+        return max(
+            (observed.timeout for observed in self._members.values()), default=MIN_FAILURE_TIMEOUT
+        )
+
+
+class KVMembership:
+    """`Membership` under the log's key prefix. Bound to the event loop on which it joined.
+
+    In a forked child its methods raise `ConfigurationError`; the parent remains the member.
+    """
+
+    def __init__(self, prefix: str, connect: Callable[[], KeyValueStore]) -> None:
+        self._connect = connect
+        self._start = f"{prefix}/member/".encode()
+        self._all = Get(self._start, self._start[:-1] + b"0")
+        self._process = os.getpid()
+        self._member: MemberId | None = None
+        self._joined_at = 0.0
+        self._heartbeat = b""
+        self._detector = FailureDetector()
+        self._reported_keys: set[bytes] = set()
+        """The keys of the members that `alive` returned last."""
+        self._written_at: float | None = None
+        """The time of the last successful write; None if the last write failed."""
+        self._next_write_at = 0.0
+        """The time at which the next write is due. A heartbeat counts as one."""
+        self._holders = HolderRegistry(prefix)
+        self._registration_due: float | None = None
+        """When to register as a holder again; None if this member has never taken a lock."""
+        self._registering = asyncio.Lock()
+        self._last_heartbeats: dict[bytes, tuple[bytes, float]] = {}
+        """By key, the last fresh heartbeat and when it was first seen; kept for silent members."""
+        self._writing = asyncio.Lock()
+        self._store: KeyValueStore | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._keepalive_task: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._start.decode()} as {self._member or 'nobody'}>"
+
+    async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
+        self._check_not_forked()
+        check_can_join(member, self._member)
+        store = self._connect()
+        await store.open()
+        self._loop = asyncio.get_running_loop()
+        self._store, self._member, self._detector = (
+            store,
+            member,
+            FailureDetector(self._key(member)),
+        )
+        try:
+            self._heartbeat = _encoder.encode(heartbeat)
+            with suppress(LogFull):  # operators must be able to inspect a full store
+                await self._write(store, JOIN_SECONDS)
+        except BaseException:
+            self._store = self._member = None
+            await store.close()
+            raise
+        self._joined_at = self._loop.time()
+        self._keepalive_task = self._loop.create_task(self._keepalive_loop())
+
+    async def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+        self._check_not_forked()
+        if self._store is None:
+            raise ProtocolError("cannot send a heartbeat for a member that has not joined")
+        self._heartbeat = _encoder.encode(heartbeat)
+        await self._write(self._store)
+
+    async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
+        """Return the live members, after waiting for a sign of life from unconfirmed ones."""
+        self._check_not_forked()
+        if self._store is not None:
+            seconds = self._prompt_wait() if promptly else None
+            result = await self._watch(self._store, self._detector, seconds)
+            self._reported_keys = {self._key(member) for member in result}
+            return result
+        store = self._connect()
+        await store.open()
+        try:
+            return await self._watch(store, FailureDetector())
+        finally:
+            await store.close()
+
+    def _prompt_wait(self) -> float:
+        """Return the remaining part of the wait after joining that the default timeout needs."""
+        return max(
+            self._joined_at + 2 * MIN_FAILURE_TIMEOUT - asyncio.get_running_loop().time(), 0.0
+        )
+
+    async def register_holder(self, seconds: float) -> None:
+        self._check_not_forked()
+        clock = asyncio.get_running_loop().time
+        async with self._registering:
+            if self._store is None or self._member is None:
+                raise LogUnavailable("the coordinator is closed: no lock can be taken")
+            self._registration_due = self._registration_due or 0.0
+            started, now_ms = clock(), int(time.time() * 1000)
+            if started < self._registration_due:
+                return
+            # The margin covers the time until the next refresh, and other processes' clock skew.
+            expires_ms = now_ms + int((4 * seconds + REGISTRATION_REFRESH_SECONDS) * 1000)
+            registration = HolderRegistration(socket.gethostname(), identify_process(), expires_ms)
+            await self._holders.register(self._store, self._member, registration, now_ms)
+            self._registration_due = started + REGISTRATION_REFRESH_SECONDS
+
+    async def find_holder(self, member: MemberId) -> Heartbeat | None:
+        self._check_not_forked()
+        if self._store is not None:
+            return await self._find_holder(self._store, self._detector, member)
+        store = self._connect()
+        await store.open()
+        try:
+            return await self._find_holder(store, FailureDetector(), member)
+        finally:
+            await store.close()
+
+    async def _find_holder(
+        self, store: KeyValueStore, detector: FailureDetector, member: MemberId
+    ) -> Heartbeat | None:
+        registration = await self._holders.read(store, member)
+        if registration is None:  # it has left, or runs release 0.2.0
+            seconds = self._prompt_wait() if detector is self._detector else None
+            return (await self._watch(store, detector, seconds)).get(member)
+        if has_exited(registration.process):
+            return None
+        if self._key(member) not in self._last_heartbeats:
+            alive = await self._watch(store, detector, seconds=MIN_FAILURE_TIMEOUT)
+            if self._key(member) not in self._last_heartbeats:
+                # Its clock is unknown. The slowest one that is known errs in the holder's favour.
+                fresh = {self._member_id(pair) for pair in detector.confirmed}
+                clocks = [alive[name].clock_ms for name in fresh if name in alive]
+                clock_ms = min([int(time.time() * 1000), *filter(None, clocks)])
+                return Heartbeat(
+                    clock_ms, 0, host=registration.host, process=registration.process.pid
+                )
+        value, received_at = self._last_heartbeats[self._key(member)]
+        return advance_clock(
+            _decode_heartbeat(value), asyncio.get_running_loop().time() - received_at
+        )
+
+    def _remember_heartbeats(self, detector: FailureDetector, now: float) -> None:
+        for pair in detector.confirmed:
+            known = self._last_heartbeats.pop(pair.key, None)
+            is_same = known is not None and known[0] == pair.value
+            self._last_heartbeats[pair.key] = known if known and is_same else (pair.value, now)
+        while len(self._last_heartbeats) > MAX_REMEMBERED:
+            del self._last_heartbeats[next(iter(self._last_heartbeats))]
+
+    def has_changes(self) -> bool:
+        """Check the keys read with the last write. An order contains the id of its recipient."""
+        live, own = self._detector.live, (self._member or "").encode()
+        return {pair.key for pair in live} != self._reported_keys or any(
+            own in pair.value for pair in live if not pair.key.endswith(own)
+        )
+
+    async def leave(self) -> None:
+        store, self._store = self._store, None
+        member, self._member = self._member, None
+        if store is None or member is None or self._process != os.getpid():
+            return
+        if self._loop is None or self._loop.is_closed():
+            # the connections ended with the loop, and the other members will time this one out
+            return
+        if self._keepalive_task is not None:
+            self._keepalive_task.cancel()
+            await asyncio.gather(self._keepalive_task, return_exceptions=True)
+        try:
+            deletes = [Delete(self._key(member))]
+            if self._registration_due is not None:
+                self._registration_due = None
+                deletes.append(Delete(self._holders.key(member)))
+            txn = KVTransaction(then=tuple(deletes))
+            await store.perform(txn, seconds=REQUEST_SECONDS)
+        finally:
+            await store.close()
+
+    async def _watch(
+        self, store: KeyValueStore, detector: FailureDetector, seconds: float | None = None
+    ) -> dict[MemberId, Heartbeat]:
+        """Return the live members; wait up to `seconds` for new ones to prove that they live."""
+        clock = asyncio.get_running_loop().time
+        started = polled_at = clock()
+        while True:
+            result = await store.get(self._all, seconds=REQUEST_SECONDS)
+            now = clock()
+            # For a joined member, silence is counted only in `_write`.
+            detector.observe(result.pairs, 0.0 if detector is self._detector else now - polled_at)
+            polled_at = now
+            self._remember_heartbeats(detector, now)
+            limit = 2 * detector.longest_timeout if seconds is None else seconds
+            if detector.is_settled or now - started >= limit:
+                return {
+                    self._member_id(pair): _decode_heartbeat(pair.value) for pair in detector.live
+                }
+            await asyncio.sleep(KEEPALIVE_SECONDS / 5)
+
+    async def _keepalive_loop(self) -> None:
+        clock = asyncio.get_running_loop().time
+        while self._store is not None:
+            async with (
+                self._writing
+            ):  # wait for a heartbeat in progress, which makes this write unnecessary
+                remaining = self._next_write_at - clock()
+            if remaining > 0:
+                await asyncio.sleep(remaining)
+                continue
+            with suppress(
+                TransactionError
+            ):  # the engine learns of the failure from its own heartbeats
+                await self._write(self._store)
+
+    async def _write(self, store: KeyValueStore, seconds: float = REQUEST_SECONDS) -> None:
+        """Write this member's key, delete those of dead members and read all, atomically."""
+        assert self._member is not None
+        own = self._key(self._member)
+        async with self._writing:
+            self._next_write_at = asyncio.get_running_loop().time() + KEEPALIVE_SECONDS
+            removed = (
+                KVTransaction((_is_unchanged(pair),), (Delete(pair.key),))
+                for pair in self._detector.dead[: min(MAX_REMOVED, store.limits.operations - 4)]
+                if pair.key != own
+            )
+            written, self._written_at = self._written_at, None
+            try:
+                txn = KVTransaction(then=(Put(own, self._heartbeat), *removed, self._all))
+                result = (await store.perform(txn, seconds=seconds)).results[-1]
+            except ConfigurationError as error:
+                raise LogUnavailable(str(error)) from error
+            self._written_at = now = asyncio.get_running_loop().time()
+            if written is None:
+                self._detector.reset_silence()
+                written = now
+            assert isinstance(result, GetResult)
+            self._detector.observe(
+                result.pairs, min(now - written, 2 * KEEPALIVE_SECONDS), is_latest=True
+            )
+            self._remember_heartbeats(self._detector, now)
+
+    def _key(self, member: MemberId) -> bytes:
+        return self._start + member.encode()
+
+    def _member_id(self, pair: KeyValue) -> MemberId:
+        return MemberId(pair.key[len(self._start) :].decode(errors="replace"))
+
+    def _check_not_forked(self) -> None:
+        if self._process != os.getpid():
+            raise ConfigurationError(
+                f"the members in {self._start.decode()} were opened before this process was "
+                "forked: open them in the child, after the fork"
+            )
+
+
+def _is_unchanged(pair: KeyValue) -> Compare:
+    return Compare(pair.key, CompareTarget.MODIFIED, CompareOperator.EQUAL, pair.modified)
+
+
+def _decode_heartbeat(heartbeat: bytes) -> Heartbeat:
+    try:
+        return _decoder.decode(heartbeat)
+    except msgspec.MsgspecError:
+        # Its key shows that it is alive. A clock of zero only holds the horizon back, which is
+        # safe.
+        return Heartbeat(clock_ms=0, count=0)

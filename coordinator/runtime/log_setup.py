@@ -1,0 +1,182 @@
+"""Helpers that emit log records, and the logging setup of Syncpoint's own programs.
+
+Records go to the standard library loggers listed in `docs/logs.md`. Each has an event name in the
+field `what`. A record about a transaction has its id in the field `transaction`.
+
+Log records never contain user data. For an exception from user code, a user's statement or a vote,
+they have its class, SQLSTATE and source location, but never its text, which may quote a row. The
+same applies to the reason given with a vote. Errors of the protocol's own statements contain no
+user data and are logged in full.
+
+Ids and reasons are untrusted text, so control characters in a formatted message are escaped for
+every formatter. The fields of a record, and the message in Syncpoint's JSON format, are unescaped.
+"""
+
+from __future__ import annotations
+
+import logging
+import textwrap
+import traceback
+from typing import Any, Literal
+
+from ..model import Branch, TransactionId, Xid
+from ..sanitize import dump_safe_json, escape_text
+
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["text", "json"]
+
+TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+
+class _EscapedMessage(str):
+    """A format string whose result is escaped to a single printable line."""
+
+    def __str__(self) -> str:  # `logging` calls this before it applies the arguments
+        return self
+
+    def __mod__(self, arguments: Any) -> str:
+        return escape_text(self.format_raw(arguments))
+
+    def format_raw(self, arguments: Any) -> str:
+        """Apply the arguments without escaping."""
+        return super().__mod__(arguments)
+
+
+def get_raw_message(record: logging.LogRecord) -> str:
+    """Return a record's message without escaping, for machine-readable output."""
+    if isinstance(record.msg, _EscapedMessage):
+        return record.msg.format_raw(record.args)
+    return record.getMessage()
+
+
+def log_event(
+    logger: logging.Logger, level: int, what: str, message: str, *arguments: object, **fields: Any
+) -> None:
+    """Log an event named `what`. All `fields` except `exc_info` become record attributes."""
+    if logger.isEnabledFor(level):
+        error = fields.pop("exc_info", None)
+        text = _EscapedMessage(message) if arguments else escape_text(message)
+        logger.log(level, text, *arguments, exc_info=error, extra={"what": what, **fields})
+
+
+def log_transaction(
+    logger: logging.Logger,
+    level: int,
+    transaction: TransactionId,
+    what: str,
+    message: str,
+    *arguments: object,
+    **fields: Any,
+) -> None:
+    """Log a record about a transaction."""
+    if logger.isEnabledFor(level):
+        message = f"transaction {transaction}: {message}"
+        log_event(logger, level, what, message, *arguments, transaction=transaction, **fields)
+
+
+def log_branch(
+    logger: logging.Logger,
+    level: int,
+    participant: str,
+    xid: Xid,
+    what: str,
+    message: str,
+    **fields: Any,
+) -> None:
+    """Log a record about a branch. The participant and the fields fill in the message, in order."""
+    if logger.isEnabledFor(level):
+        arguments = (participant, *fields.values())
+        all_fields = {"participant": participant, "branch": xid.branch, **fields}
+        log_transaction(logger, level, xid.transaction, what, message, *arguments, **all_fields)
+
+
+def retry_level(attempt: int) -> int:
+    """Return the log level of a failed attempt: WARNING for the 1st, 10th and 100th, else DEBUG."""
+    return logging.WARNING if attempt in (1, 10, 100) else logging.DEBUG
+
+
+def branch_fields(branch: Branch) -> dict[str, str]:
+    """Return the log fields that identify a branch."""
+    return {"participant": branch.participant, "branch": branch.id}
+
+
+def describe_error_type(error: BaseException) -> str:
+    """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
+    cause: BaseException | None = error
+    while cause is not None:
+        state = getattr(cause, "sqlstate", None)
+        if isinstance(state, str):
+            return f"{type(error).__name__} (SQLSTATE {state})"
+        cause = cause.__cause__
+    return type(error).__name__
+
+
+def format_traceback_locations(error: BaseException) -> str:
+    """Format the source locations of an exception's traceback, without any exception text."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return " > ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in frames)
+
+
+_handler: logging.Handler | None = None
+
+
+def configure_logging(level: LogLevel | None, form: LogFormat = "text") -> None:
+    """Write Syncpoint's records from `level` up, and other libraries' warnings, to stderr.
+
+    This is for Syncpoint's own programs. The last call wins, and None leaves the level unchanged.
+    If the program has configured logging, its handlers stay and only Syncpoint's level is set.
+    """
+    global _handler
+    root = logging.getLogger()
+    if _handler is not None:
+        root.removeHandler(_handler)
+    if not root.handlers:
+        _handler = logging.StreamHandler()
+        _handler.setFormatter(
+            _create_json_formatter() if form == "json" else _TextFormatter(TEXT_FORMAT)
+        )
+        root.addHandler(_handler)
+    if level is not None:
+        logging.getLogger("syncpoint").setLevel(level.upper())
+
+
+def is_debug_enabled() -> bool:
+    """Return whether the level of the `syncpoint` logger is DEBUG."""
+    return logging.getLogger("syncpoint").level == logging.DEBUG
+
+
+class _TextFormatter(logging.Formatter):
+    """Formatter that writes every record as one escaped line, with an indented traceback below."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return escape_text(super().formatMessage(record))
+
+    def formatException(self, ei: Any) -> str:
+        lines = super().formatException(ei).split("\n")
+        return textwrap.indent("\n".join(map(escape_text, lines)), "  ")
+
+
+def _create_json_formatter() -> logging.Formatter:
+    """Return a JSON lines formatter for the time, level, logger, message and fields."""
+    import structlog  # imported here because it is slow to import
+
+    class RawJsonFormatter(structlog.stdlib.ProcessorFormatter):
+        def format(self, record: logging.LogRecord) -> str:
+            record = logging.makeLogRecord(vars(record))
+            record.msg, record.args = get_raw_message(record), None
+            return super().format(record)
+
+    return RawJsonFormatter(
+        foreign_pre_chain=[
+            structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
+            structlog.stdlib.add_log_level,
+            structlog.stdlib.add_logger_name,
+            structlog.stdlib.ExtraAdder(),
+        ],
+        processors=[
+            structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+            structlog.processors.format_exc_info,
+            structlog.processors.EventRenamer("message"),
+            structlog.processors.JSONRenderer(dump_safe_json),
+        ],
+    )

@@ -1,0 +1,1 @@
+"""HTTP API endpoints, shared with the dashboard."""

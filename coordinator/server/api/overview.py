@@ -1,0 +1,148 @@
+"""The cluster overview: in-doubt transactions, members, participants and alerts.
+
+Built from the latest poll, without any I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ...admin.snapshot import TransactionView, TransactionViewState, format_age
+from ...coordinator import Coordinator
+from ...engine.engine import TransactionEngine, now_ms
+from ...engine.stats import Histogram
+from ...log.base import Incident
+from ...log.incidents import incident_kind, is_restore
+from ...model import id_time_ms
+from ...participant import PreparedSlotReporter
+from ..monitor.poller import ClusterPoller, PollResult
+from ..monitor.timeseries import quantile
+from .members import list_members
+from .schemas import Alert, LogStatus, Overview, ParticipantSummary
+from .transactions import summarize_transaction
+
+SLOT_USAGE_THRESHOLD = 0.8
+SLOW_LOG_SECONDS = 0.5
+IN_DOUBT_ALERT_SECONDS = 60.0
+MAX_LONGEST_WAITING = 6
+
+
+def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: str) -> Overview:
+    """Build the overview; `obstacle` is why the daemon is not operational, or empty."""
+    poll = poller.latest
+    summaries = list_participants(coordinator, poll)
+    log = _log_status(coordinator, poll)
+    incidents = [] if poll.snapshot is None else poll.snapshot.server_incidents
+    alerts = [
+        *map(_server_incident_alert, incidents),
+        *_daemon_alerts(poll, obstacle),
+        *_transaction_alerts(poll),
+        *_participant_alerts(summaries),
+        *_log_alerts(log),
+    ]
+    oldest = poll.oldest_in_doubt
+    return Overview(
+        cluster=coordinator.cluster,
+        at_ms=now_ms(),
+        healthy=not alerts,
+        alerts=alerts,
+        counts=poll.counts,
+        needs=poll.counts[TransactionViewState.NEEDS_PERSON] + len(poll.parked) + len(incidents),
+        oldest_in_doubt=None if oldest is None else summarize_transaction(oldest),
+        longest=[summarize_transaction(view) for view in _longest_waiting(poll)],
+        participants=summaries,
+        members=list_members(coordinator, poll),
+        log=log,
+        spans=list(poller.history.spans),
+    )
+
+
+def _longest_waiting(poll: PollResult) -> list[TransactionView]:
+    states = (
+        TransactionViewState.NEEDS_PERSON,
+        TransactionViewState.IN_DOUBT,
+        TransactionViewState.IN_FLIGHT,
+    )
+    views: list[TransactionView] = []
+    for state in states:
+        views += poll.oldest(state, MAX_LONGEST_WAITING - len(views))
+    return views
+
+
+def list_participants(coordinator: Coordinator, poll: PollResult) -> list[ParticipantSummary]:
+    """Return the status of every configured participant, ordered by name."""
+    open_participants = {} if coordinator.is_closed else coordinator.engine().participants
+    unreachable = coordinator.unreachable if poll.snapshot is None else poll.snapshot.unreachable
+    summaries = []
+    for participant in sorted(coordinator.participants, key=lambda participant: participant.name):
+        opened = open_participants.get(participant.name)
+        slots = opened.prepared_slots if isinstance(opened, PreparedSlotReporter) else None
+        oldest = poll.oldest_in_doubt_at(participant.name)
+        summaries.append(
+            ParticipantSummary(
+                participant=participant.name,
+                kind=type(participant).__name__,
+                why_away=unreachable.get(participant.name, "" if opened else "it is not open yet"),
+                in_doubt=poll.in_doubt_counts[participant.name],
+                oldest_seconds=None if oldest is None else oldest.age_seconds,
+                slots_used=None if slots is None else slots[0],
+                slots=None if slots is None else slots[1],
+            )
+        )
+    return summaries
+
+
+def _log_status(coordinator: Coordinator, poll: PollResult) -> LogStatus:
+    stats = coordinator.measures
+    engine: TransactionEngine | None = None if coordinator.is_closed else coordinator.engine()
+    counts = (stats.log.get("read") or Histogram()).counts
+    return LogStatus(
+        coordinator.log_url.partition(":")[0],
+        quantile(counts, 0.5),
+        quantile(counts, 0.99),
+        sum(stats.log_failures.values()),
+        0 if poll.snapshot is None else len(poll.snapshot.unreadable),
+        0 if engine is None else id_time_ms(engine.horizon),
+    )
+
+
+def _daemon_alerts(poll: PollResult, obstacle: str) -> Iterator[Alert]:
+    if problem := obstacle or poll.problem:
+        yield Alert("not looking", f"This page shows old data: {problem}", "/", grave=True)
+
+
+def _server_incident_alert(incident: Incident) -> Alert:
+    kind = incident_kind(incident)
+    return Alert(kind, f"{incident.participant} was {kind}", "/needs", grave=is_restore(incident))
+
+
+def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
+    for count, noun in (
+        (poll.counts[TransactionViewState.NEEDS_PERSON], "transaction"),
+        (len(poll.parked), "saga"),
+    ):
+        if count:
+            text = f"{count} {noun}{'s need' if count > 1 else ' needs'} attention"
+            yield Alert("needs a person", text, "/needs", grave=True)
+    oldest = poll.oldest_in_doubt
+    if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
+        text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
+        yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
+
+
+def _participant_alerts(summaries: list[ParticipantSummary]) -> Iterator[Alert]:
+    for summary in summaries:
+        if summary.why_away:
+            text = f"{summary.participant} cannot be reached: {summary.why_away}"
+            yield Alert("participant away", text, "/participants", grave=True)
+        if summary.slots and (summary.slots_used or 0) > SLOT_USAGE_THRESHOLD * summary.slots:
+            text = f"{summary.participant} has {summary.slots_used} of {summary.slots} slots taken"
+            yield Alert("slots", text, "/participants")
+
+
+def _log_alerts(log: LogStatus) -> Iterator[Alert]:
+    if (log.median_seconds or 0) > SLOW_LOG_SECONDS:
+        yield Alert("log slow", f"The decision log answers in {log.median_seconds:.1f} s", "/")
+    if log.unreadable:
+        text = f"{log.unreadable} records of the decision log cannot be read"
+        yield Alert("unreadable", text, "/needs", grave=True)

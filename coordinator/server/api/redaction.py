@@ -1,0 +1,100 @@
+"""Hide application data from roles below operator.
+
+Statements, arguments, results and exception messages may contain such data. Operators still see
+them, since they are needed for diagnosis.
+"""
+
+from __future__ import annotations
+
+from functools import singledispatch
+
+from msgspec.structs import replace
+
+from syncpoint.saga.core.timeline import Failure, StepLine, Work
+
+from ...admin.sagas import SagaView
+from .schemas import (
+    AttentionItem,
+    AttentionList,
+    SagaListResponse,
+    SagaResponse,
+    TransactionResponse,
+)
+
+REDACTED = "shown to operators"
+
+
+@singledispatch
+def redact(response: object) -> object:
+    """Return a copy of a response without application data."""
+    return response
+
+
+@redact.register
+def _(response: TransactionResponse) -> TransactionResponse:
+    return replace(
+        response, blocked=[replace(x, query="", note=REDACTED) for x in response.blocked]
+    )
+
+
+@redact.register
+def _(response: SagaResponse) -> SagaResponse:
+    line = replace(
+        response.line,
+        steps=[_redact_step(item) for item in response.line.steps],
+        result=None if response.line.result is None else REDACTED,
+        cause=_strip_message(response.line.cause),
+        parked=_strip_message(response.line.parked),
+        progress=None if response.line.progress is None else REDACTED,
+        events=[replace(item, value=REDACTED, error="") for item in response.line.events],
+    )
+    return replace(response, line=line)
+
+
+@redact.register
+def _(response: SagaListResponse) -> SagaListResponse:
+    return replace(response, sagas=[_redact_saga_view(item) for item in response.sagas])
+
+
+@redact.register
+def _(response: AttentionList) -> AttentionList:
+    return replace(response, needs=[_redact_attention_item(item) for item in response.needs])
+
+
+def _strip_message(text: str) -> str:
+    """Return the kind of failure or the exception class, without the exception's message."""
+    return text.partition(": ")[0].removesuffix(", last")
+
+
+def _redact_step(line: StepLine) -> StepLine:
+    return replace(
+        line,
+        arguments=REDACTED,
+        result=None if line.result is None else REDACTED,
+        error=_strip_message(line.error),
+        failures=_redact_failures(line),
+        compensation=line.compensation
+        and replace(line.compensation, failures=_redact_failures(line.compensation)),
+    )
+
+
+def _redact_failures(work: Work) -> list[Failure]:
+    return [Failure(item.at_ms, _strip_message(item.error)) for item in work.failures]
+
+
+def _redact_saga_view(view: SagaView) -> SagaView:
+    progress = None if view.progress is None else REDACTED
+    return replace(
+        view,
+        parked=_strip_message(view.parked),
+        cause=_strip_message(view.cause),
+        progress=progress,
+    )
+
+
+def _redact_attention_item(item: AttentionItem) -> AttentionItem:
+    return (
+        replace(item, evidence=_strip_message(item.evidence))
+        if item.page.startswith("/sagas/")
+        else item
+    )

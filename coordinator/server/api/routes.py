@@ -1,0 +1,252 @@
+"""Starlette routes for the HTTP API and the dashboard, built from the endpoint table."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import FileResponse, RedirectResponse, Response, StreamingResponse
+from starlette.routing import BaseRoute
+
+from ...errors import TransactionError, one_line
+from ...sanitize import escape_json
+from ..access.csrf import read_form
+from ..access.pages import get_root_path
+from ..access.principal import Principal, Role
+from ..access.routes import require_principal, route
+from ..dashboard import STATIC_DIR, Dashboard
+from ..errors import HTTPProblem
+from ..openapi import build_openapi_document
+from .bulk import BulkTarget, check_bulk_version, run_bulk_action
+from .endpoints import ACTION_ENDPOINTS, QUERY_ENDPOINTS, ActionEndpoint, APIContext, QueryEndpoint
+from .json_body import parse_json_body
+from .redaction import redact
+from .schemas import ActionResult, BulkResult
+
+T = TypeVar("T")
+API_PREFIX = "/api/v1"
+KEEPALIVE_SECONDS = 15.0
+"""Interval between keep-alive comments on an idle event stream."""
+
+
+def build_routes(context: APIContext) -> list[BaseRoute]:
+    """Return the routes for the API, its OpenAPI document, the event stream and the dashboard."""
+    dashboard = Dashboard(context)
+    query_routes = [
+        route(
+            f"{API_PREFIX}{endpoint.path}",
+            _json_query_handler(context, endpoint),
+            role=endpoint.role,
+        )
+        for endpoint in QUERY_ENDPOINTS
+    ]
+    action_routes = [
+        route(
+            f"{API_PREFIX}{endpoint.path}",
+            _json_action_handler(context, endpoint),
+            role=endpoint.role,
+            methods=["POST"],
+        )
+        for endpoint in ACTION_ENDPOINTS
+    ]
+    page_routes = [
+        route(_page_path(endpoint), _page_handler(context, dashboard, endpoint), role=endpoint.role)
+        for endpoint in QUERY_ENDPOINTS
+    ]
+    form_routes = [
+        route(
+            endpoint.path,
+            _form_handler(context, dashboard, endpoint),
+            role=endpoint.role,
+            methods=["POST"],
+        )
+        for endpoint in ACTION_ENDPOINTS
+    ]
+    return [
+        route(f"{API_PREFIX}/openapi.json", _serve_openapi, role=Role.READER),
+        route(f"{API_PREFIX}/events", _event_stream_handler(context), role=Role.READER),
+        route(
+            "/events", _event_stream_handler(context), role=Role.READER
+        ),  # the API path ignores cookies
+        *action_routes,
+        *query_routes,
+        route("/find", _redirect_to_transaction, role=Role.READER),
+        route("/favicon.ico", _serve_icon, role=None),
+        dashboard.static_route(),
+        *form_routes,
+        *page_routes,
+    ]
+
+
+def _page_path(query_endpoint: QueryEndpoint) -> str:
+    return "/" if query_endpoint.name == "overview" else query_endpoint.path
+
+
+def _parse_request(raw: object, kind: type[Any]) -> Any:
+    """Convert raw input to a request struct; raise a `HTTPProblem` that names the invalid field."""
+    try:
+        return msgspec.convert(raw, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise HTTPProblem(400, one_line(error), "see /api/v1/openapi.json") from error
+
+
+def _query_params(request: Request) -> dict[str, str]:
+    """Return the query parameters, omitting empty ones."""
+    return {name: value for name, value in request.query_params.items() if value != ""}
+
+
+def _target(request: Request) -> str:
+    return str(request.path_params.get("target", ""))
+
+
+def _json_response(value: object) -> Response:
+    text = escape_json(
+        msgspec.json.encode(value).decode()
+    )  # the output may be printed on a terminal
+    return Response(text, media_type="application/json")
+
+
+async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
+    """Await a handler, mapping an unavailable coordinator, log or participant to HTTP 503."""
+    try:
+        return await awaitable
+    except TransactionError as error:
+        reason = context.health.obstacle or one_line(error)
+        raise HTTPProblem(503, reason, "try again once that is fixed") from error
+
+
+async def _run_query(
+    context: APIContext, query_endpoint: QueryEndpoint, request: Request
+) -> tuple[object, object]:
+    """Run a query and return its result, redacted for the caller's role, and its parameters."""
+    params = _parse_request(_query_params(request), query_endpoint.request_type)
+    await context.poller.ensure_fresh()
+    result = await _await_or_503(context, query_endpoint.handler(context, _target(request), params))
+    return result if require_principal(request).may(Role.OPERATOR) else redact(result), params
+
+
+def _json_query_handler(
+    context: APIContext, query_endpoint: QueryEndpoint
+) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        return _json_response((await _run_query(context, query_endpoint, request))[0])
+
+    return endpoint
+
+
+def _page_handler(
+    context: APIContext, dashboard: Dashboard, query_endpoint: QueryEndpoint
+) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        result, params = await _run_query(context, query_endpoint, request)
+        return dashboard.render_query(request, query_endpoint.name, result, params)
+
+    return endpoint
+
+
+async def _run_action(
+    context: APIContext, action: ActionEndpoint, request: Request, params: Any
+) -> Any:
+    """Audit an action and then run it. Dry runs change nothing and are not audited."""
+    principal, target = require_principal(request), _target(request)
+    await context.poller.ensure_fresh()
+    if action.response_type is BulkResult:
+        items = await _await_or_503(
+            context, action.handler(context, target, params, principal.name)
+        )
+        return await _run_bulk_action(context, action, principal, params, items)
+    if params.dry_run:
+        return await _await_or_503(context, action.handler(context, target, params, principal.name))
+    audit_subject = " ".join(filter(None, (target, params.about)))
+    async with context.audit.action(
+        principal, action.name, audit_subject, params.reason
+    ) as outcome:
+        try:
+            done: ActionResult = await _await_or_503(
+                context, action.handler(context, target, params, principal.name)
+            )
+        except HTTPProblem as problem:
+            outcome.text = f"refused: {problem.detail}"
+            raise
+        outcome.text = done.told
+        return done
+
+
+async def _run_bulk_action(
+    context: APIContext,
+    action: ActionEndpoint,
+    principal: Principal,
+    params: Any,
+    items: Sequence[BulkTarget],
+) -> BulkResult:
+    """Like `_run_action`, but for a bulk action; the audit entry lists every target."""
+    version = check_bulk_version(items, version=params.version, dry_run=params.dry_run)
+    if params.dry_run:
+        return (
+            await _await_or_503(context, run_bulk_action(items, version=version, dry_run=True))
+        )[0]
+    targets = [item.target for item in items]
+    audit_subject = principal, action.name, params.about, params.reason, targets
+    async with context.audit.action(*audit_subject) as outcome:
+        pending = run_bulk_action(items, version=version, dry_run=False)
+        done, outcome.targets = await _await_or_503(context, pending)
+        outcome.text = done.told
+        return done
+
+
+def _json_action_handler(context: APIContext, action: ActionEndpoint) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        params = _parse_request(parse_json_body(await request.body()), action.request_type)
+        return _json_response(await _run_action(context, action, request, params))
+
+    return endpoint
+
+
+def _form_handler(
+    context: APIContext, dashboard: Dashboard, action: ActionEndpoint
+) -> Callable[[Request], Any]:
+    """Return a form handler: the first submission previews the action, the second runs it."""
+
+    async def endpoint(request: Request) -> Response:
+        filled = {name: value for name, value in (await read_form(request)).items() if value != ""}
+        form = _query_params(request) | filled
+        form.pop("csrf", None)
+        params = _parse_request({"reason": "", "dry_run": "true", **form}, action.request_type)
+        done = await _run_action(context, action, request, params)
+        return dashboard.render_action(request, action, done, form)
+
+    return endpoint
+
+
+async def _serve_openapi(request: Request) -> Response:
+    servers = {"servers": [{"url": root}]} if (root := get_root_path(request)) else {}
+    return _json_response({**build_openapi_document(API_PREFIX), **servers})
+
+
+async def _serve_icon(request: Request) -> Response:
+    """Serve the icon at the path that browsers try when a page does not link one."""
+    return FileResponse(STATIC_DIR / "icon.svg")
+
+
+async def _redirect_to_transaction(request: Request) -> Response:
+    """Redirect from the search box to the transaction's page."""
+    transaction = request.query_params.get("id", "").strip()
+    return RedirectResponse(
+        f"{get_root_path(request)}/transactions/{quote(transaction, safe='')}", 303
+    )
+
+
+def _event_stream_handler(context: APIContext) -> Callable[[Request], Any]:
+    async def events() -> AsyncIterator[bytes]:
+        async for poll in context.poller.subscribe(KEEPALIVE_SECONDS):
+            yield b": still here\n\n" if poll is None else poll.event
+
+    async def endpoint(request: Request) -> Response:
+        # Stop nginx from buffering events.
+        headers = {"X-Accel-Buffering": "no"}
+        return StreamingResponse(events(), media_type="text/event-stream", headers=headers)
+
+    return endpoint

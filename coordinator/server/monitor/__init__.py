@@ -1,0 +1,1 @@
+"""Polling of cluster state, and the in-memory history derived from it."""

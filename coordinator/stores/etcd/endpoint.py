@@ -1,0 +1,227 @@
+"""The client's state for one etcd member: connection, authentication token and identity check."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...errors import ConfigurationError, LogUnavailable, one_line
+from ..operations import Get
+from .errors import EtcdError, EtcdErrorKind
+from .http import EtcdMetrics, read_alarm, read_metrics
+from .messages import (
+    ResponseHeader,
+    decode_header,
+    decode_status,
+    decode_token,
+    encode_authentication,
+    encode_get,
+)
+from .status import EtcdMemberStatus
+from .tls import tls_handshake_error
+from .url import EtcdURL
+
+if TYPE_CHECKING:
+    from .grpc import GrpcConnection
+
+_STATUS = b"/etcdserverpb.Maintenance/Status"
+_GET = b"/etcdserverpb.KV/Range"
+_AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
+
+_CONNECT_SECONDS = 2.0
+"""Timeout for connecting, after which a new attempt is more likely to succeed."""
+
+_Rpc = Callable[[bytes, bytes], Awaitable[bytes]]
+"""Takes a gRPC method and a request, and returns the response."""
+
+
+class EtcdEndpoint:
+    """One etcd member, connected on demand. Bound to the event loop on which it was created.
+
+    `verify_identity` is called with the member's status on every new connection, before any other
+    request. It raises `ConfigurationError` if the member does not belong to the expected cluster.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        url: EtcdURL,
+        tls: ssl.SSLContext | None,
+        verify_identity: Callable[[EtcdMemberStatus], None],
+    ) -> None:
+        self.endpoint = endpoint
+        self._url = url
+        self._tls = tls
+        self._verify_identity = verify_identity
+        self._connection: GrpcConnection | None = None
+        self._connecting: asyncio.Task[GrpcConnection] | None = None
+        self._renewing = asyncio.Lock()
+        self._token = ""
+
+    async def call(
+        self, method: bytes, request: bytes, deadline: float, *, connect_deadline: float
+    ) -> bytes:
+        """Send one request and return its response. Deadlines use the event loop's clock.
+
+        Raises `EtcdError` and `LogUnavailable` as `GrpcConnection.call` does, and
+        `ConfigurationError` if an operator must fix something before this endpoint can be used.
+        """
+        connection = await self.connect(connect_deadline)
+        token = self._token
+        try:
+            return await connection.call(method, request, deadline, token)
+        except EtcdError as error:
+            if error.kind is not EtcdErrorKind.INVALID_TOKEN or not token:
+                raise
+        async with self._renewing:
+            if self._token == token:
+                self._token = await self._authenticate(connection, deadline)
+        return await connection.call(method, request, deadline, self._token)
+
+    async def connect(self, deadline: float) -> GrpcConnection:
+        """Return the open connection, connecting first if necessary. Raises as `call` does.
+
+        Connecting continues in the background after the deadline, for the next request. A login
+        alone can take longer than a request may, and would otherwise be restarted indefinitely.
+        """
+        if (connection := self._usable_connection()) is not None:
+            return connection
+        connecting = self._connecting
+        if connecting is None or connecting.done():
+            self.close()
+            self._connecting = connecting = asyncio.create_task(self._connect())
+            connecting.add_done_callback(_retrieve_exception)
+        remaining = deadline - asyncio.get_running_loop().time()
+        await asyncio.wait({connecting}, timeout=max(remaining, 0.0))
+        if connecting.cancelled():
+            raise LogUnavailable("the client closed the connection")
+        if not connecting.done():
+            raise LogUnavailable(self._connect_timeout_message())
+        return connecting.result()
+
+    def _connect_timeout_message(self) -> str:
+        return f"no connection{' with TLS' if self._tls else ''} in time"
+
+    def _usable_connection(self) -> GrpcConnection | None:
+        connection = self._connection
+        if connection is None or not connection.is_open or connection.is_stale:
+            return None
+        return connection
+
+    async def status(self, deadline: float) -> EtcdMemberStatus:
+        """Return the member's status. Raises as `call` does."""
+
+        async def ask(method: bytes, request: bytes) -> bytes:
+            return await self.call(method, request, deadline, connect_deadline=deadline)
+
+        status = await self._query_status(ask, deadline)
+        if status.only_root and (alarm := await read_alarm(self._url, self.endpoint)):
+            return msgspec.structs.replace(status, errors=(f"alarm:{alarm}",))
+        return status
+
+    def close(self) -> None:
+        """Close the connection or stop connecting. Requests in progress fail."""
+        if self._connecting is not None and not self._connecting.get_loop().is_closed():
+            self._connecting.cancel()
+        if self._connection is not None:
+            self._connection.close()
+
+    async def _connect(self) -> GrpcConnection:
+        deadline = asyncio.get_running_loop().time() + _CONNECT_SECONDS
+        try:
+            async with asyncio.timeout_at(deadline):
+                self._connection = await self._handshake(deadline)
+                return self._connection
+        except TimeoutError as error:
+            raise LogUnavailable(self._connect_timeout_message()) from error
+
+    async def _handshake(self, deadline: float) -> GrpcConnection:
+        from h2.exceptions import ProtocolError
+
+        from .grpc import GrpcConnection
+
+        try:
+            connection = await GrpcConnection.connect(self.endpoint, self._tls)
+        except ssl.SSLError as error:
+            raise tls_handshake_error(self.endpoint, error) from error
+        except ProtocolError as error:
+            raise ConfigurationError(
+                f"the program at {self.endpoint} is not etcd: it does not speak HTTP/2: name the "
+                "port of etcd for clients, which is 2379 by default"
+            ) from error
+        except OSError as error:
+            other = "without TLS (etcd://)" if self._tls else "with TLS (etcds://)"
+            hint = f"the server closed the connection immediately, as a server {other} does"
+            raise LogUnavailable(one_line(error) or hint) from error
+        try:
+            self._token = await self._authenticate(connection, deadline)
+            token = self._token
+
+            def rpc(method: bytes, request: bytes) -> Awaitable[bytes]:
+                return connection.call(method, request, deadline, token)
+
+            self._verify_identity(await self._query_status(rpc, deadline))
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def _query_status(self, ask: _Rpc, deadline: float) -> EtcdMemberStatus:
+        """Query the status. If only root may (etcd 3.6.0 to 3.6.11), derive it from the metrics."""
+        try:
+            return decode_status(self.endpoint, await ask(_STATUS, b""))
+        except EtcdError as error:
+            if error.kind is not EtcdErrorKind.PERMISSION_DENIED:
+                raise
+        # Any user who may read the log learns the cluster id from a response header.
+        response = await ask(_GET, encode_get(Get(f"{self._url.prefix}/".encode())))
+        remaining = deadline - asyncio.get_running_loop().time()  # the metrics get only half of it
+        metrics = await read_metrics(self._url, self.endpoint, seconds=remaining / 2)
+        return _status_from_metrics(self.endpoint, decode_header(response), metrics)
+
+    async def _authenticate(self, connection: GrpcConnection, deadline: float) -> str:
+        """Return a new token; empty if the URL has no user or etcd has authentication disabled."""
+        if not self._url.user:
+            return ""
+        request = encode_authentication(self._url.user, self._url.password or "")
+        try:
+            return decode_token(await connection.call(_AUTHENTICATE, request, deadline))
+        except EtcdError as error:
+            if error.kind is EtcdErrorKind.AUTH_DISABLED:
+                return ""
+            raise
+
+
+def _retrieve_exception(connecting: asyncio.Task[GrpcConnection]) -> None:
+    """Retrieve the exception, which asyncio would log if all waiters have timed out."""
+    if not connecting.cancelled():
+        connecting.exception()
+
+
+def _status_from_metrics(
+    endpoint: str, response_header: ResponseHeader, metrics: EtcdMetrics | None
+) -> EtcdMemberStatus:
+    """Build a status for a user who may not call the Status method."""
+    status = EtcdMemberStatus(
+        endpoint,
+        cluster=response_header.cluster,
+        member=response_header.member,
+        term=response_header.term,
+        surplus=None,
+        only_root=True,
+    )
+    if metrics is None:
+        return status
+    return msgspec.structs.replace(
+        status,
+        version=metrics.version,
+        size=metrics.size,
+        quota=metrics.quota or None,
+        surplus=metrics.applied - metrics.revision
+        if metrics.applied and metrics.revision
+        else None,
+    )

@@ -1,0 +1,353 @@
+"""The Paxos store's client, which executes the plans of `Proposer` against the databases."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ...errors import ConfigurationError, LogUnavailable
+from ...runtime.log_setup import log_event
+from ..base import StoreLimits, is_transient
+from ..operations import KVTransaction, KVTransactionResult
+from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
+from ..postgresql.session import StoreSession, TransactionConflict
+from ..postgresql.url import PostgresURL
+from ..retrying import RetryingStore, check_not_forked, retry_until_timeout
+from ..snapshot import collect_access_set
+from .acceptor import Acceptor
+from .batcher import TransactionBatcher
+from .health import MemberProblem, member_problems
+from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBallot, LogPosition
+from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer
+from .sql import create_tables_sql, grant_sql
+from .staleness import is_marked_stale
+from .url import PaxosURL
+
+
+async def create_tables(url: PaxosURL, seconds: float, role: str = "") -> None:
+    """Create the tables in each database that lacks them, and grant `role` access.
+
+    Raises `LogUnavailable` unless all databases respond, and `ConfigurationError`.
+    """
+    await asyncio.gather(
+        *(_create_in_database(database, seconds, role) for database in url.databases)
+    )
+
+
+async def _create_in_database(url: PostgresURL, seconds: float, role: str) -> None:
+    try:
+        session = await StoreSession.open(url, seconds)
+    except LogUnavailable as error:
+        raise LogUnavailable(f"to make a log, all its databases have to answer: {error}") from error
+    try:
+        await query_server_state(session, url, seconds)
+        # DDL on existing tables would block the log.
+        exists = await table_exists(session, url, seconds, "acceptor")
+        if exists:
+            await check_log_table(session, url, seconds, "acceptor", "since_crash")
+        script = grant_sql(url.schema, role) if exists else create_tables_sql(url.schema, role)
+        if script:
+            await run_create_script(session, url, script, seconds)
+    except TransactionConflict as error:
+        raise LogUnavailable(f"{url}: another session is changing its tables") from error
+    finally:
+        session.close()
+
+
+STRAGGLER_SECONDS = 0.1
+"""Extra wait for slower databases, when it matters which of them respond."""
+MAX_BACKOFF_SECONDS = 0.1
+REPAIR_INTERVAL_SECONDS = 1.0
+"""Minimum time between attempts to bring lagging databases up to date."""
+MAX_TRIM_ROUNDS = 50
+
+_Result = TypeVar("_Result")
+
+logger = logging.getLogger("syncpoint.log")
+
+
+class PaxosStore(RetryingStore):
+    """A `KeyValueStore` over a quorum of databases. Bound to the event loop that opened it."""
+
+    limits = StoreLimits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
+
+    def __init__(
+        self,
+        url: PaxosURL,
+        *,
+        request_seconds: float | None = None,
+        proposer: type[Proposer] = Proposer,
+        creates_tables: bool = True,
+    ) -> None:
+        super().__init__(request_seconds)
+        self.url = url
+        self.proposer = proposer(len(url.databases))
+        self.databases: list[Acceptor] = []
+        self._creates_tables = creates_tables
+        self._process = 0
+        self._writes, self._reads = TransactionBatcher(self._write), TransactionBatcher(self._read)
+        self._view_lock = asyncio.Lock()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._last_repair_at = float("-inf")
+        self.reported: dict[int, MemberProblem] = {}
+        """The problems that were logged, by the member's index in the URL."""
+
+    async def open(self) -> None:
+        await self.close()
+        self._process, self._view_lock = os.getpid(), asyncio.Lock()
+        self.databases = [Acceptor(database_url) for database_url in self.url.databases]
+        await self._open_with_retry(self._find_or_create_log)
+
+    async def close(self) -> None:
+        databases, self.databases = self.databases, []
+        if not databases or self._process != os.getpid():
+            return
+        await self._writes.close()
+        await self._reads.close()
+        if self._tasks:  # requests to the slowest database may still be in progress
+            await asyncio.wait(self._tasks, timeout=STRAGGLER_SECONDS)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for database in databases:
+            database.close()
+
+    async def _find_or_create_log(self, seconds: float) -> None:
+        """Find the existing log. If no database has one, create it in all of them."""
+        try:
+            await self.ensure_view()
+        except (LogUnavailable, ConfigurationError):
+            states = self.proposer.states.values()
+            if not self._creates_tables or any(state.promised for state in states):
+                raise
+            await create_tables(self.url, seconds)
+            await self.ensure_view()
+        finally:
+            self._check_distinct_databases()
+
+    def _check_distinct_databases(self) -> None:
+        """Reject two names for one database, which would count as two independent replicas."""
+        states = self.proposer.states
+        database_ids = [state.id for state in states.values()]
+        duplicates = [
+            str(self.databases[index].url)
+            for index, state in states.items()
+            if database_ids.count(state.id) > 1
+        ]
+        if duplicates:
+            raise ConfigurationError(
+                f"{' and '.join(duplicates)} are one database, or one is a copy of the other: name "
+                "different ones in the log's URL, or drop the log's schema in the copy"
+            )
+
+    def _should_retry(self) -> bool:
+        return bool(self.databases)
+
+    async def trim(self) -> None:
+        """Delete obsolete row versions in every database."""
+
+        async def trim(database: Acceptor) -> None:
+            with suppress(Exception):  # an unreachable database is trimmed next time
+                for _ in range(MAX_TRIM_ROUNDS):
+                    if not await database.trim():
+                        return
+
+        await asyncio.gather(*map(trim, self.databases))
+
+    async def replace_members(self) -> None:
+        """Change the membership to exactly the databases in the URL."""
+        await retry_until_timeout(self._request_seconds * 2, self._replace_members)
+
+    async def _replace_members(self, _: float) -> None:
+        async with self._view_lock:
+            await self._run_plan(self.proposer.find_view())
+            members = frozenset(state.id for state in self.proposer.states.values())
+            if len(members) < len(self.databases):
+                failures = [
+                    str(database.failure) for database in self.databases if database.failure
+                ]
+                reason = "; ".join(failures) or "two of them are the same one"
+                raise LogUnavailable(
+                    "all databases in the log's URL have to answer before its members change: "
+                    f"{reason}"
+                )
+            await self._run_plan(self.proposer.find_view(members))
+            view = self.proposer.view
+        if view is None or view.members != members:
+            raise self._no_quorum_error()
+
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
+        check_not_forked(self._process, "the log's client")
+        if not self.databases:
+            raise LogUnavailable(f"{self.url} is not open")
+        queue = self._writes if collect_access_set(txn).writes else self._reads
+        try:
+            async with asyncio.timeout(max(seconds, 0.001)):
+                return await queue.submit(txn)
+        except TimeoutError as error:
+            reason = f"{self.url} gave no answer within {seconds:.3g} s"
+            raise LogUnavailable(reason) from error
+
+    async def _write(self, txns: Sequence[KVTransaction]) -> Sequence[KVTransactionResult]:
+        written = await self._run_plan(self.proposer.write(await self.ensure_view(), txns))
+        if written is None:
+            raise self._no_quorum_error()
+        results: Sequence[KVTransactionResult] = written.result
+        return results
+
+    async def _read(self, txns: Sequence[KVTransaction]) -> Sequence[KVTransactionResult]:
+        result = await self._run_plan(self.proposer.read(await self.ensure_view(), txns))
+        if result is None:
+            raise self._no_quorum_error()
+        results: Sequence[KVTransactionResult] = result.result
+        return results
+
+    async def ensure_view(self) -> BallotView:
+        """Return the ballot to write in, finding or starting one if necessary.
+
+        Raises `LogUnavailable` and `ConfigurationError`.
+        """
+        async with self._view_lock:
+            if self.proposer.view is None:
+                await self._run_plan(self.proposer.find_view())
+                self._log_member_problems()
+            view = self.proposer.view
+        if view is None:
+            raise self._no_quorum_error()
+        return view
+
+    def _log_member_problems(self) -> None:
+        """Log each problem of a member once, and again if it recurs."""
+        if self.proposer.view is None:
+            return
+        problems = member_problems(self.proposer, self.databases)
+        for index, problem in problems.items():
+            if self.reported.get(index) != problem:
+                log_event(
+                    logger, logging.WARNING, "paxos-member", "%s: %s", problem.message, problem.fix,
+                    place=str(self.databases[index].url), fix=problem.fix,
+                )  # fmt: skip
+        responding = self.proposer.states
+        self.reported = {
+            index: problem for index, problem in self.reported.items() if index not in responding
+        } | problems
+        self.proposer.stale -= {index for index, state in responding.items() if state.votes}
+
+    async def catch_up(self, last: int, seconds: float) -> dict[int, AcceptorState]:
+        """Copy the slots up to `last` to all members, within `seconds`; return their states."""
+        view = await self.ensure_view()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wait_for_requests()
+                await self._run_plan(self.proposer.catch_up_all(view, last))
+                await self._wait_for_requests()
+        states = await self._broadcast(
+            Broadcast([(index, GetState()) for index in range(len(self.databases))])
+        )
+        return {index: state for index, state in enumerate(states) if state is not None}
+
+    async def _wait_for_requests(self) -> None:
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _no_quorum_error(self) -> Exception:
+        """Return an error that explains why no majority of the databases completed a request."""
+        failures = [item.failure for item in self.databases if item.failure is not None]
+        minority = (len(self.databases) - 1) // 2
+        permanent = [item for item in failures if not is_transient(item)]
+        if len(permanent) > minority:
+            return type(permanent[0])("; ".join(map(str, permanent)))
+        states = self.proposer.states
+        restored = [
+            str(self.databases[index].url)
+            for index, state in states.items()
+            if not state.votes and is_marked_stale(state)
+        ]
+        if len(restored) > minority:
+            return ConfigurationError(
+                f"{' and '.join(restored)} were restored from backups, and no majority "
+                "remembers what "
+                "was decided since: end all processes that use the log, and run "
+                "`syncpoint log restored`"
+            )
+        stale = [
+            f"{name} is an older copy, and needs a majority of the others" for name in restored
+        ]
+        reason = (
+            "; ".join([*map(str, failures), *stale]) or "repeated conflicts with concurrent writers"
+        )
+        return LogUnavailable(f"no majority of the databases of {self.url} agrees: {reason}")
+
+    # Plans.
+
+    async def _run_plan(self, plan: Plan[_Result]) -> _Result:
+        """Execute a plan of the proposer: send its requests and feed it the responses."""
+        responses: Any = None
+        while True:
+            try:
+                broadcast = plan.send(responses)
+            except StopIteration as done:
+                result: _Result = done.value
+                return result
+            if isinstance(broadcast, Backoff):
+                await asyncio.sleep(random.uniform(0, MAX_BACKOFF_SECONDS))
+                responses = None
+            else:
+                responses = await self._broadcast(broadcast)
+
+    async def _broadcast(self, broadcast: Broadcast) -> list[Any]:
+        """Send requests concurrently and return once enough have completed. The rest continue."""
+        tasks = [self._spawn(self._call(index, request)) for index, request in broadcast.calls]
+
+        def answers() -> list[Any]:
+            return [task.result() if task.done() else None for task in tasks]
+
+        pending = set(tasks)
+        while pending:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            if pending and broadcast.is_enough(answers()):
+                if broadcast.waits_for_stragglers:
+                    await asyncio.wait(pending, timeout=STRAGGLER_SECONDS)
+                break
+        return answers()
+
+    async def _call(self, index: int, request: AcceptorRequest) -> Any:
+        database = self.databases[index]
+        primary = self.databases[request.primary] if isinstance(request, JoinBallot) else None
+        response = await database.execute(request, primary)
+        if isinstance(response, LogPosition):
+            self.proposer.note_position(response)
+        elif response is None and isinstance(request, Accept):
+            self._schedule_repair()
+        return response
+
+    def _schedule_repair(self) -> None:
+        """Start a repair of lagging databases, at most once per `REPAIR_INTERVAL_SECONDS`."""
+        now = asyncio.get_running_loop().time()
+        if now - self._last_repair_at > REPAIR_INTERVAL_SECONDS:
+            self._last_repair_at = now
+            self._spawn(self._repair())
+
+    async def _repair(self) -> None:
+        proposer = self.proposer
+        async with self._view_lock:
+            await self._run_plan(proposer.find_view())
+            self._log_member_problems()
+        if proposer.view is not None:
+            await self._run_plan(proposer.catch_up_all(proposer.view))
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved: there may be no waiter left

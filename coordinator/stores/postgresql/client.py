@@ -1,0 +1,428 @@
+"""A key-value store in one PostgreSQL table.
+
+A writing transaction takes two round trips: the first locks and reads the compared keys, and the
+second writes. Write-once records, which are nearly all writes, take one.
+
+Every request verifies the server within its own database transaction. With synchronous standbys,
+every durable request, including a read, also waits until they have the rows that it found. See
+`continuity`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+
+from ...errors import ConfigurationError, LogUnavailable
+from ...model import LogLocation
+from ..base import REQUEST_SECONDS, StoreLimits
+from ..operations import (
+    DeleteResult,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    KVTransactionResult,
+    PutIfAbsent,
+    PutResult,
+)
+from ..retrying import KeysLocked, RetryingStore, check_not_forked
+from ..snapshot import AccessSet, KVSnapshot, collect_access_set, match_conditional_deletes
+from .continuity import ContinuityChecker, RecordKeys, ServerState
+from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict
+from .sql import (
+    BEGIN,
+    COMMIT,
+    INCARNATION,
+    LOCK_TIMEOUT_MS,
+    RECORD_FUNCTION,
+    SYNCHRONOUS,
+    StoreSQL,
+    create_tables_sql,
+)
+from .url import PostgresURL
+
+MAX_SESSIONS = 4
+IDLE_SECONDS = 30.0
+"""Idle sessions are closed after this time, because other clients may be waiting at a pooler."""
+
+FindRestore = Callable[[StoreSession, ServerState, float], Awaitable[str]]
+"""Returns evidence that the session's server was restored, or an empty string; takes a timeout."""
+
+
+class _GuardFailed(Exception):
+    """The server must be identified again. The transaction has written nothing."""
+
+
+class PostgresStore(RetryingStore):
+    """A `KeyValueStore` in a PostgreSQL database.
+
+    Args:
+        url: The database and schema.
+        durable: False for heartbeats and inspection: requests wait for neither the disk nor a
+            standby, and may return rows that a failover loses.
+        request_seconds: How long a request is retried.
+        records: The keys of decision records, by which a restored server is detected.
+        continuity: The checker of another open client, so that both reject the same servers.
+        find_restore: Called before a restarted or replaced server receives any request.
+    """
+
+    limits = StoreLimits(operations=1024, bytes=4 * 1024 * 1024, value_bytes=16 * 1024 * 1024)
+    """PostgreSQL's own limits are far higher; these keep transactions short."""
+
+    def __init__(
+        self,
+        url: PostgresURL,
+        *,
+        durable: bool = True,
+        request_seconds: float | None = None,
+        records: RecordKeys | None = None,
+        continuity: ContinuityChecker | None = None,
+        find_restore: FindRestore | None = None,
+    ) -> None:
+        super().__init__(request_seconds)
+        self.url = url
+        self.statements = StoreSQL(url.schema, durable=durable)
+        self.continuity = continuity or ContinuityChecker(url, records)
+        self._durable = durable
+        self._find_restore = find_restore
+        self._idle: list[StoreSession] = []
+        self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
+        self._is_open = False
+        self._process = 0
+
+    async def open(self) -> None:
+        await self.close()
+        self._process, self._is_open = os.getpid(), True
+        await self._open_with_retry(self._check_connection, REQUEST_SECONDS)
+
+    async def close(self) -> None:
+        self._is_open = False
+        idle, self._idle = self._idle, []
+        if self._process == os.getpid():
+            for session in idle:
+                session.close()
+
+    @property
+    def state(self) -> ServerState:
+        """The identity of the most recently accepted server."""
+        assert self.continuity.server is not None
+        return self.continuity.server
+
+    def _should_retry(self) -> bool:
+        return self._is_open
+
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
+        deadline = asyncio.get_running_loop().time() + seconds
+        async with self._session_slots:
+            session = await self._acquire_session(seconds)
+            while True:
+                remaining = deadline - asyncio.get_running_loop().time()
+                try:
+                    result = await self._execute_guarded(session, txn, max(remaining, 0.001))
+                except StoreLockTimeout:
+                    self._release_session(session)
+                    raise KeysLocked(
+                        f"{self.url} gave no answer within {LOCK_TIMEOUT_MS} ms: another "
+                        "transaction has locked the log's table or a key in it; see pg_locks"
+                    ) from None
+                except TransactionConflict:
+                    if remaining <= 0:
+                        self._release_session(session)
+                        raise LogUnavailable(
+                            f"{self.url}: repeated conflicts with concurrent writers"
+                        ) from None
+                except BaseException:
+                    session.is_usable = False  # its transaction may still be open
+                    self._release_session(session)
+                    raise
+                else:
+                    self._release_session(session)
+                    return result
+
+    async def _execute_guarded(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult:
+        try:
+            return await self._execute(session, txn, seconds)
+        except _GuardFailed:
+            await self._identify_server(session, seconds)
+            raise TransactionConflict from None
+
+    async def _execute(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult:
+        if (
+            txn.compares
+            and txn.then
+            and all(isinstance(operation, PutIfAbsent) for operation in txn.then)
+        ):
+            result = await self._put_if_absent(session, txn, seconds)
+            if result is not None:
+                return result
+        deletions = match_conditional_deletes(txn)
+        if deletions:
+            message = self.statements.delete(txn.compares, deletions, self.continuity.guard())
+            results, _ = await self._commit(session, message, self._epilogue(), seconds)
+            if results[-1] == [(len(deletions),)]:
+                return KVTransactionResult(
+                    True, (KVTransactionResult(True, (DeleteResult(1),)),) * len(deletions)
+                )
+        access = collect_access_set(txn)
+        if access.writes:
+            return await self._write(session, txn, access, seconds)
+        message = self.statements.begin_read(access, self.continuity.guard())
+        results, _ = await self._commit(session, message, self._epilogue(), seconds)
+        *_, ((is_same_server,),), rows = results
+        if not is_same_server:
+            raise _GuardFailed
+        snapshot = build_snapshot(access, rows)
+        if self._durable:
+            self.continuity.note_read(snapshot.pairs.values())
+        return snapshot.perform(txn, 0)
+
+    async def _write(
+        self, session: StoreSession, txn: KVTransaction, access: AccessSet, seconds: float
+    ) -> KVTransactionResult:
+        # The epilogue must match the guard, though another request may accept a server meanwhile.
+        message, epilogue = (
+            self.statements.begin_write(access, self.continuity.guard()),
+            self._epilogue(),
+        )
+        *_, ((is_same_server, revision),), rows = await session.query(message, seconds)
+        if not is_same_server:
+            await session.query("ROLLBACK", seconds)
+            raise _GuardFailed
+        snapshot = build_snapshot(access, rows)
+        previous = dict(snapshot.pairs)
+        result = snapshot.perform(txn, revision)
+        message = self.statements.apply_changes(snapshot.changed, previous)
+        _, wal_position = await self._commit(session, message, epilogue, seconds)
+        if self._durable and message:  # a commit without changes is not flushed
+            stored = (key for key, pair in snapshot.changed.items() if pair and key not in previous)
+            self.continuity.note_write(revision, wal_position, stored)
+        return result
+
+    async def _put_if_absent(
+        self, session: StoreSession, txn: KVTransaction, seconds: float
+    ) -> KVTransactionResult | None:
+        """Insert write-once keys. Return None if a comparison fails, so `otherwise` must run."""
+        puts = [operation for operation in txn.then if isinstance(operation, PutIfAbsent)]
+        message = self.statements.put_if_absent(txn.compares, puts, self.continuity.guard())
+        (*_, rows), wal_position = await self._commit(session, message, self._epilogue(), seconds)
+        if not rows:
+            return None
+        revision = rows[0][0]
+        inserted = {bytes.fromhex(key) for _, key in rows if key is not None}
+        if self._durable and inserted:
+            self.continuity.note_write(revision, wal_position, inserted)
+        created = KVTransactionResult(True, (PutResult(),))
+        existed = KVTransactionResult(False, ())
+        return KVTransactionResult(
+            True,
+            tuple(created if operation.key in inserted else existed for operation in puts),
+            revision,
+        )
+
+    def _epilogue(self) -> str:
+        return self.continuity.epilogue() if self._durable else f"SELECT 0; {COMMIT}"
+
+    async def _commit(
+        self, session: StoreSession, message: str, epilogue: str, seconds: float
+    ) -> tuple[list[Rows], int]:
+        """Send `message` and commit. Return its results and the WAL position before the commit."""
+        try:
+            *results, ((wal_position, *_),) = await session.query(message + epilogue, seconds)
+        except LogUnavailable as error:
+            if type(error) is LogUnavailable and self._durable and self.continuity.synchronous:
+                hint = "reads and writes need its synchronous standby: see pg_stat_replication"
+                raise LogUnavailable(f"{error} ({hint})") from error
+            raise
+        return results, wal_position
+
+    # Sessions.
+
+    async def _acquire_session(self, seconds: float) -> StoreSession:
+        check_not_forked(self._process, "the log's client")
+        if not self._is_open:
+            raise LogUnavailable(f"{self.url} is not open")
+        if self._idle:
+            return self._idle.pop()
+        session = await StoreSession.open(
+            self.url, seconds, "log" if self._durable else "heartbeats"
+        )
+        try:
+            await self._identify_server(session, seconds)
+        except BaseException:
+            session.close()
+            raise
+        return session
+
+    def _release_session(self, session: StoreSession) -> None:
+        """Return a usable session to the pool, and close the oldest one if it has been idle too
+        long.
+        """
+        now = asyncio.get_running_loop().time()
+        if session.is_usable and self._is_open:
+            session.used_at = now
+            self._idle.append(session)
+        else:
+            session.close()
+        if self._idle and now - self._idle[0].used_at > IDLE_SECONDS:
+            self._idle.pop(0).close()
+
+    async def _check_connection(self, seconds: float) -> None:
+        async with self._session_slots:
+            self._release_session(await self._acquire_session(seconds))
+
+    async def _identify_server(self, session: StoreSession, seconds: float) -> None:
+        """Identify the server, and reject it if it lacks writes that this process has seen."""
+        state = await query_server_state(session, self.url, seconds)
+        known, restore = self.continuity.server, ""
+        if known is None:
+            await _ensure_tables(session, self.url, seconds)
+        elif self._find_restore is not None and state.home != known.home:
+            restore = await self._find_restore(session, state, seconds)
+        query = (
+            f"SELECT {INCARNATION}, {SYNCHRONOUS}, {_MAY_READ_WAL}, {_MAY_EMIT_MESSAGE}, "
+            f"{self.continuity.completeness()}"
+        )
+        ((row,),) = await session.query(query, seconds)
+        incarnation, synchronous, may_read_wal, may_emit_message, complete = row
+        _check_same_postmaster(self.url, state.home.life, incarnation)
+        self.continuity.accept(
+            state,
+            loss=restore or ("" if complete else "writes that it had acknowledged are missing"),
+            synchronous=synchronous,
+            has_wal_position=may_read_wal and state.timeline != 0,
+            may_emit_message=bool(may_emit_message),
+        )
+
+
+def _check_same_postmaster(url: PostgresURL, expected: int, incarnation: int) -> None:
+    """A pooler may send the queries that identify a server to different servers."""
+    if incarnation != expected:
+        raise LogUnavailable(f"{url} switched to another server while it was being identified")
+
+
+async def query_server_state(
+    session: StoreSession, url: PostgresURL, seconds: float
+) -> ServerState:
+    """Return the server's identity.
+
+    Raises `ConfigurationError` or `LogUnavailable` if the server cannot hold a log.
+    """
+    ((row,),) = await session.query(_STATE, seconds)
+    system, in_recovery, version, database, incarnation = row
+    if in_recovery:
+        raise LogUnavailable(
+            f"{url} is a standby, and takes no decisions: name the primary in the log's URL, or "
+            "all hosts"
+        )
+    if version < _MIN_VERSION:
+        raise ConfigurationError(f"{url} is PostgreSQL {version // 10000}: a log needs 13 or later")
+    try:
+        (((timeline, timeline_incarnation),),) = await session.query(_TIMELINE, seconds)
+    except (LogUnavailable, ConfigurationError):
+        timeline = 0  # Amazon Aurora has none
+    else:
+        _check_same_postmaster(url, incarnation, timeline_incarnation)
+    table = f"{url.schema}.log"
+    may_write = (
+        f"has_schema_privilege('{url.schema}', 'USAGE') "
+        f"AND has_table_privilege('{table}', 'SELECT') "
+        f"AND has_table_privilege('{table}', 'INSERT') "
+        f"AND has_sequence_privilege('{url.schema}.revision', 'USAGE') "
+        f"AND EXISTS (SELECT FROM pg_proc WHERE proname = '{RECORD_FUNCTION}' "
+        f"AND pronamespace = '{url.schema}'::regnamespace "
+        "AND has_function_privilege(pg_proc.oid, 'EXECUTE'))"
+    )
+    location = LogLocation(f"postgresql:{system}:{database}", incarnation, may_write, table)
+    return ServerState(system, timeline, version, url.lossless, location)
+
+
+_MIN_VERSION = 130000
+_STATE = (
+    "SELECT (SELECT system_identifier FROM pg_control_system()), pg_is_in_recovery(), "
+    f"current_setting('server_version_num')::int, current_database(), {INCARNATION}"
+)
+_TIMELINE = (
+    "SELECT ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int, "
+    f"{INCARNATION}"
+)
+_MAY_READ_WAL = "has_function_privilege('pg_catalog.pg_current_wal_insert_lsn()', 'EXECUTE')"
+# By name, because PostgreSQL 17 changed the signature.
+_MAY_EMIT_MESSAGE = (
+    "(SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc "
+    "WHERE proname = 'pg_logical_emit_message')"
+)
+
+
+async def table_exists(
+    session: StoreSession, url: PostgresURL, seconds: float, name: str = "log"
+) -> bool:
+    """Return whether the log's schema has a table with this name."""
+    (((table,),),) = await session.query(f"SELECT to_regclass('{url.schema}.{name}')", seconds)
+    return table is not None
+
+
+async def check_log_table(
+    session: StoreSession, url: PostgresURL, seconds: float, name: str, companion: str
+) -> None:
+    """Raise `ConfigurationError` if table `name` lacks its `companion`, and so is not the log's."""
+    if not await table_exists(session, url, seconds, companion):
+        raise ConfigurationError(
+            f"{url} has an unrelated table {url.schema}.{name}: name another schema in the "
+            "log's URL, such as ?schema=syncpoint_log"
+        )
+
+
+async def run_create_script(
+    session: StoreSession, url: PostgresURL, script: str, seconds: float
+) -> None:
+    """Run a script that creates missing tables. An advisory lock serializes concurrent callers.
+
+    Raises `ConfigurationError` if the role lacks the privileges.
+    """
+    lock = "SELECT pg_advisory_xact_lock(hashtext('syncpoint log create'))"
+    try:
+        await session.query(f"{BEGIN}{lock}; {script} COMMIT", seconds)
+    except ConfigurationError as error:
+        raise ConfigurationError(
+            f"{url} has no decision log yet, and this role may not create one: as a privileged "
+            "role, run `syncpoint log create` or the output of `syncpoint log create --sql`"
+        ) from error
+
+
+async def _ensure_tables(session: StoreSession, url: PostgresURL, seconds: float) -> None:
+    """Create the log's tables unless they exist."""
+    if await table_exists(session, url, seconds):
+        await check_log_table(session, url, seconds, "log", "revision")
+    else:
+        await run_create_script(session, url, create_tables_sql(url.schema), seconds)
+
+
+def build_snapshot(access: AccessSet, rows: Rows) -> KVSnapshot:
+    """Build a snapshot from the rows that the query of `sql.select_keys` returned."""
+    pairs: dict[bytes, KeyValue] = {}
+    range_rows: dict[int, list[KeyValue]] = {}
+    counts: dict[int, int] = {}
+    for number, key, value, created, modified in rows:
+        if key is None:
+            counts[number] = created
+            continue
+        pair = KeyValue(bytes.fromhex(key), bytes.fromhex(value), created, modified, 1)
+        if number >= 0:
+            range_rows.setdefault(number, []).append(pair)
+        elif number == -1 or pair.key not in pairs:
+            pairs[pair.key] = pair
+    range_results = {}
+    for number, get in enumerate(access.range_reads):
+        if get.count_only:
+            range_results[get] = GetResult((), counts.get(number, 0), False)
+            continue
+        listed = range_rows.get(number, [])
+        more = bool(get.limit) and len(listed) > get.limit
+        page = tuple(sorted(listed, key=lambda pair: pair.key)[: get.limit or None])
+        range_results[get] = GetResult(page, len(page), more)
+    return KVSnapshot(pairs, range_results)

@@ -1,0 +1,281 @@
+"""A session with the log's database, and the mapping of its errors to the log's exceptions."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import secrets
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import psycopg
+
+from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
+from . import backends
+from .url import PostgresURL
+
+Rows = Sequence[tuple[Any, ...]]
+
+
+class TransactionConflict(Exception):
+    """A unique violation, serialization failure or deadlock caused a rollback. Retrying is safe."""
+
+
+class StoreLockTimeout(TransactionConflict):
+    """A lock was not granted within `lock_timeout`. The transaction was rolled back."""
+
+
+class ReplicationUnconfirmed(LogUnavailable):
+    """The transaction committed locally, but a promoted standby may not have it."""
+
+
+_ROLLBACK_SECONDS = 1.0
+_POLL_SECONDS = 0.02
+_TERMINATION_POLLS = 5
+_RECONNECT_DELAY_SECONDS = 0.25
+_RETRYABLE_ERRORS = {
+    "23505": TransactionConflict,
+    "40001": TransactionConflict,
+    "40P01": TransactionConflict,
+    "55P03": StoreLockTimeout,
+}
+_DISK_FULL_ERRORS = {"53100": "its disk is full: free some space"}
+_CONFIGURATION_ERRORS = {
+    "42501": "let its role use the log's schema: `syncpoint log create --sql` prints the grants",
+    "25006": "it takes no writes: name the primary in the log's URL, or several hosts",
+    "42P01": "its tables are gone: restore them from a backup",
+    "3F000": "its schema is gone: restore it from a backup",
+}
+
+
+_LOGIN_ERRORS = {
+    "password authentication failed": "correct the user or the password in the log's URL",
+    "no password supplied": "write the password into the log's URL, or into libpq's ~/.pgpass",
+    "no pg_hba.conf entry": "allow this host, user and database in the server's pg_hba.conf",
+    "does not exist": "create it, or correct the log's URL",
+    "permission denied for database": "grant CONNECT to the role in the log's URL",
+    "does not support SSL": "turn SSL on there, or take sslmode out of the log's URL",
+}
+"""Hints for login errors that need an operator, by message. These errors have no SQLSTATE, so a
+message in another language is treated as an outage.
+"""
+_SERVER_ERROR_PREFIX = "connection to server"
+
+
+def _login_error_hint(message: str) -> str:
+    """Return a hint if every server that was tried rejected the login, else an empty string."""
+    fixes = [
+        next((fix for fragment, fix in _LOGIN_ERRORS.items() if fragment in server_error), "")
+        for server_error in message.split(_SERVER_ERROR_PREFIX)[1:]
+    ]
+    return fixes[-1] if fixes and all(fixes) else ""
+
+
+class _SessionGroup:
+    """The sessions of one process to one log whose abandoned backends are counted together.
+
+    It outlives clients, which are created again after failures, and is shared between threads.
+    """
+
+    def __init__(self) -> None:
+        self.tag = secrets.token_hex(6)
+        self.numbers = itertools.count()
+        self.open_sessions: set[int] = set()
+        self.may_linger = False
+        self.refused_until = 0.0
+        self._connecting = threading.Lock()
+
+    @asynccontextmanager
+    async def throttle_connect(self) -> AsyncIterator[None]:
+        """Open one session at a time while backends may linger: each attempt needs one more."""
+        is_locked = False
+        while self.may_linger and not (is_locked := self._connecting.acquire(blocking=False)):
+            await asyncio.sleep(_POLL_SECONDS)
+        try:
+            yield
+        finally:
+            if is_locked:
+                self._connecting.release()
+
+
+_groups: dict[tuple[int, PostgresURL, str], _SessionGroup] = {}
+
+
+def _too_many_lingering(url: PostgresURL) -> LogUnavailable:
+    return LogUnavailable(
+        f"{url} gave no answer to earlier requests and is still running them: they wait for its "
+        "synchronous standby or its disk; see wait_event in pg_stat_activity"
+    )
+
+
+class StoreSession:
+    """A connection that sends simple-query messages. A timeout makes it unusable."""
+
+    def __init__(
+        self, raw: psycopg.AsyncConnection[Any], url: PostgresURL, group: _SessionGroup
+    ) -> None:
+        self._group, self._number = group, next(group.numbers)
+        group.open_sessions.add(self._number)
+        self._raw = raw
+        self._url = url
+        self.is_usable = True
+        self.used_at = 0.0
+        """The time at which the session returned to the pool, on the event loop's clock."""
+        self._query_task: asyncio.Task[list[Rows]] | None = None
+        self._unconfirmed = False
+        raw.add_notice_handler(self._on_notice)
+
+    @classmethod
+    async def open(cls, url: PostgresURL, seconds: float, purpose: str = "") -> StoreSession:
+        """Connect, unless the server still runs too many requests that this process abandoned.
+
+        Args:
+            url: The database of the log.
+            seconds: The timeout.
+            purpose: Abandoned requests of one purpose do not block sessions of another.
+
+        Raises:
+            LogUnavailable: The server cannot be reached, or still runs those requests.
+            ConfigurationError: The server rejected the login.
+        """
+        group = _groups.setdefault((os.getpid(), url, purpose), _SessionGroup())
+        try:
+            async with asyncio.timeout(seconds), group.throttle_connect():
+                if time.monotonic() < group.refused_until:
+                    raise _too_many_lingering(url)
+                raw = await psycopg.AsyncConnection.connect(url.conninfo, autocommit=True)
+                raw.prepare_threshold = None
+                session = cls(raw, url, group)
+                try:
+                    await session._check_abandoned_backends(seconds)
+                except BaseException:
+                    session.close()
+                    raise
+                return session
+        except (psycopg.Error, TimeoutError) as error:
+            if fix := _login_error_hint(str(error)):
+                detail = one_line(error).rpartition("failed: ")[2]
+                raise ConfigurationError(f"{url} refused the login: {detail}: {fix}") from error
+            reason = one_line(error) or f"no answer within {seconds:.3g} s"
+            raise LogUnavailable(f"{url} cannot be reached: {reason}") from error
+
+    async def _check_abandoned_backends(self, seconds: float) -> None:
+        """Terminate abandoned backends; raise `LogUnavailable` if too many of ours remain."""
+        group, lingering = self._group, 0
+        for _ in range(_TERMINATION_POLLS):
+            open_before = group.open_sessions.copy()
+            rows = await self._query_if_permitted(backends.LIST_BACKENDS, seconds)
+            terminable, lingering = backends.find_abandoned(
+                (backends.Backend(*row) for row in rows),
+                group.tag,
+                open_before | group.open_sessions,
+                self._raw.pgconn.backend_pid,
+            )
+            group.may_linger = bool(lingering or open_before - group.open_sessions)
+            if not terminable:
+                break
+            await self._query_if_permitted(backends.terminate_sql(terminable), seconds)
+            if not lingering:
+                break
+            await asyncio.sleep(_POLL_SECONDS)
+        if lingering > backends.MAX_LINGERING:
+            group.refused_until = time.monotonic() + _RECONNECT_DELAY_SECONDS
+            raise _too_many_lingering(self._url)
+
+    async def _query_if_permitted(self, query: str, seconds: float) -> Rows:
+        """Return no rows where an administrator has revoked the right to run the query."""
+        try:
+            (rows,) = await self.query(query, seconds)
+        except ConfigurationError:
+            return ()
+        return rows
+
+    async def query(self, message: str, seconds: float) -> list[Rows]:
+        """Send a script, and return the rows of each statement that has a result."""
+        message = backends.request_tag(self._group.tag, self._number, seconds) + message
+        task = self._query_task = asyncio.get_running_loop().create_task(self._execute(message))
+        try:
+            done, _ = await asyncio.wait({task}, timeout=seconds)
+        except asyncio.CancelledError:
+            self._abort(task)
+            raise
+        if not done:
+            self._abort(task)
+            raise LogUnavailable(f"{self._url} gave no answer within {seconds:.3g} s")
+        try:
+            results = task.result()
+        except psycopg.Error as error:
+            await self._roll_back()
+            if self.is_usable and (retry := _RETRYABLE_ERRORS.get(error.sqlstate or "")):
+                raise retry from error
+            raise self._convert_error(error) from error
+        if self._unconfirmed:
+            self._unconfirmed = False
+            raise ReplicationUnconfirmed(f"{self._url}: no synchronous standby has confirmed it")
+        return results
+
+    async def _execute(self, message: str) -> list[Rows]:
+        cursor = await self._raw.execute(message, prepare=False)
+        results: list[Rows] = []
+        while True:
+            if cursor.description:
+                results.append(await cursor.fetchall())
+            if not cursor.nextset():
+                return results
+
+    async def _roll_back(self) -> None:
+        """Roll back after an error. If that fails, mark the session as unusable."""
+        task = self._query_task = asyncio.get_running_loop().create_task(self._execute("ROLLBACK"))
+        done, _ = await asyncio.wait({task}, timeout=_ROLLBACK_SECONDS)
+        if not done:
+            self._abort(task)
+        elif task.exception() is not None:
+            self.is_usable = False
+
+    def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        """Detect a cancelled wait for replication by its source file, which is not translated."""
+        self._unconfirmed |= (notice.source_file or "").endswith("syncrep.c")
+
+    def _abort(self, task: asyncio.Task[Any]) -> None:
+        """Shut the socket down to wake `task`, which psycopg would leave waiting for the server."""
+        self._abandon_backend()
+        task.add_done_callback(_retrieve_exception)
+        with (
+            suppress(OSError, psycopg.Error),
+            socket.socket(fileno=os.dup(self._raw.fileno())) as duplicate,
+        ):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    def _abandon_backend(self) -> None:
+        self.is_usable = False
+        self._group.may_linger = True
+        self._group.open_sessions.discard(self._number)
+
+    def _convert_error(self, error: psycopg.Error) -> Exception:
+        detail, code = one_line(error), error.sqlstate or ""
+        if code in _DISK_FULL_ERRORS:
+            return LogFull(f"{self._url} refused: {detail}: {_DISK_FULL_ERRORS[code]}")
+        if code in _CONFIGURATION_ERRORS:
+            return ConfigurationError(
+                f"{self._url} refused: {detail}: {_CONFIGURATION_ERRORS[code]}"
+            )
+        return LogUnavailable(f"{self._url}: {detail}")
+
+    def close(self) -> None:
+        """Close the connection, but only after a running query has ended: psycopg would crash."""
+        self.is_usable = False
+        self._group.open_sessions.discard(self._number)
+        if self._query_task is None or self._query_task.done():
+            self._raw.pgconn.finish()
+        else:
+            self._query_task.add_done_callback(lambda _: self._raw.pgconn.finish())
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        task.exception()

@@ -1,0 +1,165 @@
+"""A fake clock for saga tests, with which a two-day sleep takes milliseconds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import timedelta
+from heapq import heappop, heappush
+from types import TracebackType
+
+from syncpoint.saga.sagas import Sagas
+from syncpoint.saga.worker.clock import WorkerClock
+from syncpoint.saga.worker.engine import SagaEngine
+
+from ..coordinator import Coordinator
+from ..engine.engine import now_ms
+from ..errors import ConfigurationError
+from ..model import RunId, id_floor
+
+STEP_SECONDS = 1.0
+"""Real time for which the fake clock waits for running steps before it advances anyway."""
+
+POLL_SECONDS = 0.001
+_TIMESTAMP_LENGTH = 13
+"""The number of leading characters of a run id that encode its timestamp."""
+
+
+class SagaClock(WorkerClock):
+    """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`."""
+
+    def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
+        self._coordinators = coordinators
+        self._replaced_clocks: list[tuple[Sagas, WorkerClock]] = []
+        self._now_ms = now_ms()
+        self._timers: list[tuple[int, int, _FakeTimer]] = []
+        self._paused: set[asyncio.Task[None]] = set()
+        self._timer_count = 0
+        self._runner: asyncio.Task[None] | None = None
+
+    # For tests.
+
+    def __enter__(self) -> SagaClock:
+        for coordinator in self._coordinators:
+            for companion in coordinator.companions:
+                if isinstance(companion, Sagas):
+                    self._replaced_clocks.append((companion, companion.go_by(self)))
+        if not self._replaced_clocks:
+            raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
+        return self
+
+    def __exit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        for sagas, clock in self._replaced_clocks:
+            sagas.go_by(clock)
+        self._replaced_clocks.clear()
+
+    async def advance(self, time: timedelta | float) -> None:
+        """Advance the clock, and fire the timers that become due in order.
+
+        After each timer the sagas run until they wait again, before the clock moves on.
+
+        Args:
+            time: The duration, in seconds or as a `timedelta`.
+        """
+        seconds = time.total_seconds() if isinstance(time, timedelta) else time
+        until_ms = self._now_ms + round(seconds * 1000)
+        await self._wait_until_idle()
+        while self._timers and self._timers[0][0] <= until_ms:
+            self._fire_next()
+            await self._wait_until_idle()
+        self._now_ms = until_ms
+
+    def advance_blocking(self, time: timedelta | float) -> None:
+        """Run `advance` from a thread that has no event loop.
+
+        Args:
+            time: The duration, in seconds or as a `timedelta`.
+        """
+        self._coordinators[0].blocking.run(self.advance(time))
+
+    # For sagas.
+
+    def now_ms(self) -> int:
+        return self._now_ms
+
+    def dated(self, run: RunId) -> RunId:
+        return RunId(id_floor(self._now_ms)[:_TIMESTAMP_LENGTH] + run[_TIMESTAMP_LENGTH:])
+
+    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+        self._timer_count += 1
+        timer = _FakeTimer(ring)
+        heappush(self._timers, (due_ms, self._timer_count, timer))
+        if self._runner is None or self._runner.done():
+            self._runner = asyncio.get_running_loop().create_task(self._run())
+        return timer
+
+    async def pause(self, seconds: float) -> None:
+        task, elapsed = asyncio.current_task(), asyncio.get_running_loop().create_future()
+        assert task is not None
+        timer = self.ring_at(self._now_ms + round(seconds * 1000), lambda: elapsed.set_result(None))
+        self._paused.add(task)
+        try:
+            await elapsed
+        finally:
+            self._paused.discard(task)
+            timer.cancel()
+
+    async def _run(self) -> None:
+        """Skip ahead to the next timer whenever a caller is waiting for a saga to finish."""
+        while self._replaced_clocks and self._timers:
+            if any(engine.has_waiters for engine in self._engines()):
+                await self._wait_until_idle()
+                if any(engine.has_waiters for engine in self._engines()):
+                    self._fire_next()
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _fire_next(self) -> None:
+        if self._timers:
+            due_ms, _, timer = heappop(self._timers)
+            if timer.callback is not None:
+                self._now_ms = max(self._now_ms, due_ms)
+                timer.callback()
+
+    async def _wait_until_idle(self) -> None:
+        """Wait until all sagas are idle, for at most `STEP_SECONDS`."""
+        deadline = asyncio.get_running_loop().time() + STEP_SECONDS
+        while asyncio.get_running_loop().time() < deadline:
+            drivers = [driver for engine in self._engines() for driver in engine.drivers.values()]
+            if not any(driver.is_busy(self._paused) for driver in drivers):
+                return
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _engines(self) -> list[SagaEngine]:
+        return [sagas.running for sagas, _ in self._replaced_clocks if sagas.running is not None]
+
+
+class _FakeTimer:
+    """A timer of the fake clock. `callback` is None once it is cancelled."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self.callback: Callable[[], object] | None = callback
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+def saga_clock(*coordinators: Coordinator) -> SagaClock:
+    """Run the sagas of these coordinators on a fake clock, within a `with` block.
+
+    While the test waits for a saga to finish, the clock skips to the next timer: a sleep, a timeout
+    or a step's retry. Otherwise it moves only with `await clock.advance(timedelta(days=2))`. Step
+    timeouts still use the real clock.
+
+    Args:
+        *coordinators: The coordinators whose sagas use the clock.
+
+    Returns:
+        The clock, which is a context manager. Entering it raises `ConfigurationError` if no
+        coordinator has `Sagas`.
+    """
+    return SagaClock(coordinators)

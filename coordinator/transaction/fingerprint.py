@@ -1,0 +1,468 @@
+"""Fingerprint calls, to check that a reused idempotency key belongs to the same request.
+
+Only arguments that are plain values, or are composed of them, are compared. Sessions, clients,
+request objects and arguments injected by a framework are ignored.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import sys
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from hashlib import blake2b
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import PurePath
+from time import time as time_now
+from types import SimpleNamespace
+from typing import Any, get_type_hints
+from uuid import UUID
+
+import msgspec
+
+from ..errors import AlreadyDecided, ConfigurationError, IdempotencyKeyConflict, did_you_mean
+from ..model import id_time_ms
+from .canonical import Canonicalizer, RecordLayout, get_record_layout
+from .fingerprint_codec import KEY_PLACEHOLDER, CallFingerprint
+
+MAX_TEXT_LENGTH = 40
+MAX_ARGUMENT_LENGTH = 120
+"""Longer texts are stored as a prefix and a digest."""
+MAX_KEY_LENGTH = 1024
+"""An upper bound on the length of a key, and of an argument that it is derived from."""
+
+_INJECTION_MARKERS = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
+"""The classes with which frameworks mark parameters that do not come from the request body."""
+_NON_ALPHANUMERIC = re.compile(r"[\W_]+")
+_SECRET = re.compile(
+    r"passw|passphrase|pwd|secret|token|credential|authori[sz]ation|cookie|card|cvv|cvc|iban"
+    r"|(api|access|private)[-_]?key|(^|[-_])(auth|otp|pin)$",
+    re.IGNORECASE,
+)
+_PASSWORD_IN_URL = re.compile(r"(://[^/?#@:\s]*:)[^/?#@\s]+@")
+_SEND_TIME_TOLERANCE_SECONDS = 60
+"""A timestamp at most this much older than the call is treated as the call's send time."""
+_ORM_ROW_ATTRIBUTES = ("_meta", "_mapping")
+"""Attributes of Django and SQLAlchemy row classes. The first call may have changed the row."""
+_DELIVERY_FIELDS = frozenset(
+    {
+        *("ApproximateReceiveCount", "ReceiptHandle", "receiptHandle"),
+        *("deliveryAttempt", "delivery_attempt"),
+    }
+)
+"""The message fields that queues (SQS, Pub/Sub) change on every delivery."""
+_SCALAR_TYPES = frozenset({str, int, float, Decimal})
+_GENERATED_TYPES = (date, time, UUID)
+_STRINGIFIED_TYPES = (
+    date,
+    time,
+    timedelta,
+    UUID,
+    PurePath,
+    IPv4Address,
+    IPv6Address,
+    Fraction,
+    complex,
+)
+_encode = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
+
+
+class CallFingerprinter:
+    """Fingerprints and compares the calls of one function. `name` identifies it in messages."""
+
+    def __init__(
+        self, function: Callable[..., Any], name: str, not_compared: Collection[str] = ()
+    ) -> None:
+        self._name = name
+        self._not_compared = not_compared
+        self._args: tuple[Any, ...] = ()
+        self._kwargs: dict[str, Any] = {}
+        while isinstance(function, functools.partial):
+            self._args = (*function.args, *self._args)
+            self._kwargs = {**function.keywords, **self._kwargs}
+            function = function.func
+        self._function = function
+        known = {name for signature in self._signatures for name in signature.parameters}
+        for excluded in not_compared:
+            if excluded not in known:
+                raise ConfigurationError(
+                    f"{name} has no parameter {excluded!r}, which not_compared names: "
+                    f"{did_you_mean(str(excluded), sorted(known))}"
+                )
+
+    def fingerprint(
+        self, key: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> CallFingerprint:
+        """Return the fingerprint of a call. An argument that cannot be compared has empty text."""
+        given = self._bind_arguments((*self._args, *args), {**self._kwargs, **kwargs})
+        arguments, compared, normalized_key = {}, self._compared_parameters, _normalize_key(key)
+        nulls = {}
+        for name, value in given.items():
+            if name in compared:
+                is_key = (
+                    normalized_key
+                    and isinstance(value, str)
+                    and _normalize_key(value) == normalized_key
+                )
+                text = KEY_PLACEHOLDER if is_key else _format_argument(name, value)
+                if not text or text != compared[name]:
+                    arguments[name] = text
+                if text and (models := list(_explicit_nulls(value))):
+                    paths = sorted(path for model in models for path in model)
+                    nulls[name] = blake2b(_encode(paths), digest_size=6).hexdigest()
+        return CallFingerprint(self._name, arguments, nulls)
+
+    def ensure_same_request(self, decided: AlreadyDecided, current: CallFingerprint) -> None:
+        """Raise `IdempotencyKeyConflict` if the key was used for a different request.
+
+        Keys used by `transaction()` blocks or by older releases have no fingerprint, and pass.
+        """
+        previous = decided.asked
+        if previous is None:
+            return
+        key, transaction = decided.key, decided.transaction_id
+        if previous.function != current.function:
+            raise IdempotencyKeyConflict(
+                f"{self._name} was called with idempotency key {key!r}, under which another "
+                f"function, {previous}, has committed transaction {transaction}, or this "
+                "one when it "
+                "had another name: begin each key with the name of the operation",
+                key=key,
+                transaction_id=transaction,
+            ) from decided
+        times = id_time_ms(transaction) / 1000, time_now()
+        previous_arguments, current_arguments = previous.arguments, current.arguments
+        differing = [
+            name
+            for name in self._differing_parameters(previous_arguments, current_arguments)
+            if not (name in previous_arguments and name in current_arguments)
+            or not _equal_except_send_time(
+                _parse_argument(previous_arguments[name]),
+                _parse_argument(current_arguments[name]),
+                times,
+            )
+        ]
+        differing += [
+            name
+            for name, digest in current.nulls.items()
+            if previous.nulls.get(name, digest) != digest and name not in differing
+        ]
+        if differing:
+            differ = f"{', '.join(differing)} {'differs' if len(differing) == 1 else 'differ'}"
+            raise IdempotencyKeyConflict(
+                f"idempotency key {key!r} was used for another request: {previous} has committed "
+                f"transaction {transaction}, and {current} was not begun. Give each "
+                "request a key of "
+                "its own. If repeats of one request may differ, for instance in the time of "
+                "sending, name those parameters in @transactional(not_compared=[...]); here "
+                f"{differ}",
+                key=key,
+                transaction_id=transaction,
+            ) from decided
+
+    def _differing_parameters(self, previous: dict[str, str], current: dict[str, str]) -> list[str]:
+        """Return the parameters in which two calls differ, allowing for a changed signature.
+
+        A renamed parameter matches if its value is the same. A new parameter without a default is
+        ignored, because the first call could not have passed it.
+        """
+        known = (*self._compared_parameters, *self._not_compared)
+        removed = [text for name, text in previous.items() if name not in known]
+        differing = [
+            name
+            for name, text in previous.items()
+            if name not in current
+            and self._compared_parameters.get(name, text) != text  # not the current default
+        ]
+        new = []
+        for name, text in current.items():
+            if name in previous:
+                if text and previous[name] != text:
+                    differing.append(name)
+            elif text in removed:
+                removed.remove(text)
+            elif text:
+                new.append(name)
+        return differing + [
+            name for name in new if removed or self._compared_parameters[name] is not None
+        ]
+
+    def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        for signature in self._signatures:
+            try:
+                return signature.bind(*args, **kwargs).arguments
+            except TypeError:
+                continue
+        return {}  # the call itself will raise
+
+    @functools.cached_property
+    def _signatures(self) -> list[inspect.Signature]:
+        """The function's declared signature, then that of its outermost wrapper."""
+        lenient: dict[str, Any] = {}
+        if sys.version_info >= (3, 14):
+            import annotationlib
+
+            lenient = {"annotation_format": annotationlib.Format.FORWARDREF}
+        signatures = []
+        for follow in (True, False):
+            try:
+                signatures.append(
+                    inspect.signature(self._function, follow_wrapped=follow, **lenient)
+                )
+            except (TypeError, ValueError):  # some built-in functions have none
+                continue
+        return signatures
+
+    @functools.cached_property
+    def _compared_parameters(self) -> dict[str, str | None]:
+        """The compared parameters, each with its default as text, or None if it has none."""
+        compared: dict[str, str | None] = {}
+        for signature in self._signatures:
+            for position, (name, parameter) in enumerate(signature.parameters.items()):
+                is_self = position == 0 and name in ("self", "cls")
+                if not (is_self or name in self._not_compared or self._is_injected(parameter)):
+                    compared.setdefault(name, _format_default(parameter))
+        return compared
+
+    def _is_injected(self, parameter: inspect.Parameter) -> bool:
+        """Return True if a framework injects the parameter, as with `Depends()` or
+        `ResponseHeader()`.
+        """
+        annotation = parameter.annotation
+        if isinstance(annotation, str):
+            namespace = getattr(inspect.unwrap(self._function), "__globals__", {})
+            holder: Any = SimpleNamespace(__annotations__={"it": annotation})
+            try:
+                annotation = get_type_hints(holder, namespace, include_extras=True)["it"]
+            except Exception:  # it may name what only type checkers import
+                annotation = None
+        annotation = getattr(annotation, "__value__", annotation)
+        markers = (parameter.default, *getattr(annotation, "__metadata__", ()))
+        return any(type(marker).__name__ in _INJECTION_MARKERS for marker in markers)
+
+
+def _format_default(parameter: inspect.Parameter) -> str | None:
+    default = parameter.default
+    if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        return ""
+    if default is parameter.empty:
+        return None
+    if type(default).__module__.startswith("fastapi."):  # Query(5), Body(...)
+        return _format_argument(parameter.name, default.default) or None
+    return _format_argument(parameter.name, default)
+
+
+def _normalize_key(text: str) -> str:
+    """Strip case and punctuation, to recognize an argument that the key was derived from."""
+    return _NON_ALPHANUMERIC.sub("", text[:MAX_KEY_LENGTH]).casefold()
+
+
+def _format_argument(name: str, value: object) -> str:
+    """Return a short canonical text for an argument, or empty if it cannot be compared."""
+    try:
+        plain = _canonicalizer.canonicalize(value)
+        if plain is None and value is not None:
+            return ""
+        if _is_secret(name):
+            plain = _mask(plain)
+        text = _encode(plain).decode()
+    except Exception:  # conversion runs user code, which may raise anything
+        return ""
+    return _truncate(text, MAX_ARGUMENT_LENGTH)
+
+
+def _explicit_nulls(value: Any, path: str = "") -> Iterator[list[str]]:
+    """Yield, for every pydantic model in an argument, the paths of the fields set to None."""
+    cls: Any = type(value)
+    if cls in _SCALAR_TYPES or _is_mapped_by_sqlalchemy(cls):
+        return
+    parts: Iterable[tuple[Any, Any]] = ()
+    if (record := get_record_layout(cls)) is not None:
+        parts = zip(record.names, record.values(value), strict=False)
+        if (given := getattr(value, "model_fields_set", None)) is not None:
+            parts = [(name, part) for name, part in parts if name in given - _DELIVERY_FIELDS]
+            yield [f"{path}.{name}" for name, part in parts if part is None]
+    elif isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, list | tuple):
+        parts = enumerate(value)
+    for key, part in parts:
+        yield from _explicit_nulls(part, f"{path}.{key!a}")
+
+
+@functools.lru_cache(4096)
+def _is_secret(name: str) -> bool:
+    return _SECRET.search(name) is not None
+
+
+def _parse_argument(text: str) -> Any:
+    """Decode an argument's JSON text, or return the text itself if it was truncated."""
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.MsgspecError:
+        return text
+
+
+def _equal_except_send_time(previous: Any, current: Any, times: tuple[float, float]) -> bool:
+    """Return True if two arguments are equal apart from the send times of their calls."""
+    if isinstance(previous, dict) and isinstance(current, dict):
+        return previous.keys() == current.keys() and all(
+            _equal_except_send_time(previous[name], current[name], times) for name in current
+        )
+    if isinstance(previous, list) and isinstance(current, list):
+        return len(previous) == len(current) and all(
+            _equal_except_send_time(*pair, times) for pair in zip(previous, current, strict=True)
+        )
+    return previous == current or (
+        _is_send_time(previous, times[0]) and _is_send_time(current, times[1])
+    )
+
+
+def _is_send_time(value: Any, call_time: float) -> bool:
+    """Return True if `value`, in Unix seconds or as ISO text, is just before `call_time`.
+
+    Text without a time zone may be local time or UTC.
+    """
+    try:
+        if isinstance(value, str):
+            parsed = datetime.fromisoformat(value)
+            times = [parsed.timestamp(), parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()]
+        else:
+            times = [float(value)]
+    except (TypeError, ValueError, OverflowError):
+        return False
+    return any(-1 <= call_time - timestamp <= _SEND_TIME_TOLERANCE_SECONDS for timestamp in times)
+
+
+def _truncate(text: str, max_length: int) -> str:
+    if len(text) <= max_length:
+        return text
+    return f"{text[: max_length // 2]}…{blake2b(text.encode(), digest_size=6).hexdigest()}"
+
+
+def _mask(plain: object) -> str:
+    """Return a digest that distinguishes most secrets, but is too short to reveal them."""
+    return f"…{blake2b(_encode(plain), digest_size=2).hexdigest()}"
+
+
+def _is_mapped_by_sqlalchemy(cls: type) -> bool:
+    """Return True for a mapped class and its subclasses, without importing SQLAlchemy."""
+    find = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
+    bases = cls.__mro__[:-1]
+    return find is not None and any(find(base, raiseerr=False) is not None for base in bases)
+
+
+class _ArgumentCanonicalizer(Canonicalizer):
+    """Canonicalizes call arguments. Values that cannot be compared become None."""
+
+    plain_types = frozenset({bool, type(None)})
+
+    def canonicalize(self, value: Any) -> Any:
+        if type(value) in _SCALAR_TYPES:
+            return self.convert_scalar(value)
+        if _is_mapped_by_sqlalchemy(type(value)):
+            return None  # reading its attributes may query the database
+        if type(value).__name__ == "ConsumerRecord":  # a resent Kafka message has a new offset
+            return [self.canonicalize(value.key), self.canonicalize(value.value)]
+        return super().canonicalize(value)
+
+    def extract_fields(self, layout: RecordLayout, value: object) -> dict[str, Any]:
+        entries = dict(zip(layout.names, layout.values(value), strict=False))
+        given = getattr(value, "model_fields_set", entries)  # pydantic tracks which fields were set
+        for name, default in layout.constant_defaults:
+            if entries[name] == default:
+                del entries[name]
+        for name, factory in layout.default_factories:
+            if name in given and self.canonicalize(entries[name]) is not None:
+                is_known = given is not entries
+                if entries[name] != factory() and (is_known or not _generates_values(factory)):
+                    continue
+            del entries[name]
+        extra = getattr(value, "model_extra", None) if given is not entries else None
+        return {name: item for name, item in entries.items() if name in given} | (extra or {})
+
+    def filter_named(self, entries: dict[str, Any]) -> dict[str, Any]:
+        return {
+            name: _mask(item) if _is_secret(name) else item
+            for name, item in entries.items()
+            if item is not None and name not in _DELIVERY_FIELDS
+        }
+
+    def sort_items(self, parts: Iterable[Any]) -> list[Any]:
+        return sorted(parts, key=_encode)
+
+    def convert_scalar(self, value: object) -> object:
+        if type(value) is not str and isinstance(value, Enum):
+            plain = self.canonicalize(value.value)
+            return value.name if plain is None else plain
+        if isinstance(value, str):
+            text = str(value)
+            if "://" in text:
+                text = _PASSWORD_IN_URL.sub(r"\1…@", text)
+            if not text.isascii():  # it may contain a lone surrogate
+                text = text.encode(errors="backslashreplace").decode()
+            return _truncate(text, MAX_TEXT_LENGTH)
+        if isinstance(value, int | float | Decimal):
+            return _normalize_number(value)
+        if isinstance(value, bytes | bytearray | memoryview):
+            return self.canonicalize(bytes(value).hex())
+        if isinstance(value, datetime) and value.utcoffset() is not None:
+            return str(value.astimezone(UTC))
+        if isinstance(value, _STRINGIFIED_TYPES):
+            return str(value)
+        attributes = getattr(type(value), "__attrs_attrs__", None)
+        if attributes is None:
+            return self.convert_value_object(value)
+        return self.filter_named(
+            {
+                attribute.name: self.canonicalize(getattr(value, attribute.name))
+                for attribute in attributes
+            }
+        )
+
+    def convert_value_object(self, value: Any) -> object:
+        """Convert an object that has value equality. Return None for others, such as clients."""
+        cls: Any = type(value)
+        if cls.__eq__ is object.__eq__ or any(hasattr(cls, item) for item in _ORM_ROW_ATTRIBUTES):
+            return None
+        if hasattr(cls, "DESCRIPTOR"):  # a Protocol Buffers message
+            return _truncate(str(value), 0)
+        if not isinstance(value, Hashable):
+            attributes = getattr(value, "__dict__", {}).items()
+            return (
+                self.canonicalize({name: item for name, item in attributes if name[0] != "_"})
+                or None
+            )
+        text = str(value)
+        return (
+            None if "<" in text else self.canonicalize(text)
+        )  # "<...>" usually holds a memory address
+
+
+_canonicalizer = _ArgumentCanonicalizer()
+
+
+def _normalize_number(value: float | Decimal) -> object:
+    """Return the same value for equal numbers, such as 5, 5.0 and Decimal("5.00")."""
+    if type(value) is int:
+        return value
+    exact = Decimal(float.__repr__(value) if isinstance(value, float) else value)
+    if not exact.is_finite():
+        return str(exact)
+    if abs(exact.adjusted()) < 30 and exact == exact.to_integral_value():
+        return int(exact)
+    sign, digits, exponent = exact.as_tuple()
+    significant = "".join(map(str, digits)).rstrip("0")
+    return Decimal(f"{'-' * sign}{significant}e{int(exponent) + len(digits) - len(significant)}")
+
+
+@functools.cache
+def _generates_values(factory: Callable[[], Any]) -> bool:
+    """Return True if a default factory yields changing values, such as times or random ids."""
+    first = factory()
+    return isinstance(first, _GENERATED_TYPES) or first != factory()

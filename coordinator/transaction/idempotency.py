@@ -1,0 +1,285 @@
+"""Idempotency keys: each key commits at most once, across all processes.
+
+An attempt registers itself under the key in the log before it may prepare. The next attempt
+replaces it by compare-and-set, and only after its abort is recorded. Until the owner's timeout, a
+second caller waits. A commit acquires the key as a claim in the same log write, and the claim
+outlives the record. Saga steps resolve their previous attempts the same way. Section 4 of
+`docs/design.md` gives the reasons.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from weakref import WeakKeyDictionary
+
+from ..engine.driver import TransactionDriver
+from ..engine.engine import TransactionEngine
+from ..errors import (
+    AlreadyDecided,
+    ConfigurationError,
+    LogUnavailable,
+    TransactionAborted,
+    TransactionError,
+)
+from ..log.base import BelowHorizon, DecisionRecord, KeyAttempt, KeyState, Log, Proposal
+from ..model import ABORT, Claim, Outcome, TransactionId, id_time_ms
+from ..runtime.log_setup import log_transaction
+from .fingerprint_codec import split_attachment
+from .transaction import GRACE_SECONDS
+
+logger = logging.getLogger("syncpoint.keys")
+
+MAX_KEY_BYTES = 512
+KEY_SPACE = "key"
+INITIAL_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.25
+
+
+def check_key(key: object) -> str:
+    """Return `key` if it is a valid idempotency key, or raise `ConfigurationError`."""
+    if not isinstance(key, str):
+        raise ConfigurationError(
+            f"an idempotency key is text, not {type(key).__name__} ({key!r:.80}): convert it, for "
+            "instance with str()"
+        )
+    try:
+        size = len(key.encode())
+    except UnicodeEncodeError as error:
+        raise ConfigurationError(f"idempotency key {key!r:.80} is no text: {error}") from None
+    if not 1 <= size <= MAX_KEY_BYTES:
+        raise ConfigurationError(
+            f"an idempotency key has 1 to {MAX_KEY_BYTES} bytes, this one {size}: {key!r:.80}"
+        )
+    return key
+
+
+def ensure_no_key_when_joining(key: str | None) -> None:
+    """Raise `TransactionError` if a joining call has a key, which needs its own transaction."""
+    if key is not None:
+        raise TransactionError(
+            f"idempotency key {key!r} needs a transaction of its own, but one is running: call it "
+            "outside, or with propagation='requires_new'"
+        )
+
+
+async def _always_expired() -> bool:
+    return True
+
+
+async def resolve_attempt(
+    log: Log,
+    transaction: TransactionId,
+    *,
+    is_over: Callable[[], Awaitable[bool]] = _always_expired,
+    pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
+) -> DecisionRecord | None:
+    """Wait until an attempt's outcome is final.
+
+    A last resource that has not responded is waited for, since recovery queries it.
+
+    Args:
+        log: The decision log.
+        transaction: The attempt's transaction id.
+        is_over: Returns True once abort should be proposed. A recorded decision takes precedence.
+        pause: Sleeps for the given seconds between polls. May raise to stop waiting.
+
+    Returns:
+        The record, or None if the log has purged transactions of that age. In that case the attempt
+        committed only if it holds its claim.
+    """
+    seconds = INITIAL_POLL_SECONDS
+    while True:
+        reading = await log.read(transaction)
+        record = reading.record
+        if record is None and transaction < reading.horizon:
+            return None
+        if record is not None and not record.unresolved:
+            return record
+        if record is None and await is_over():
+            if isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon):
+                return None
+            continue
+        await pause(seconds)
+        seconds = min(seconds * 2, MAX_POLL_SECONDS)
+
+
+async def begin_with_key(engine: TransactionEngine, key: str, timeout: float) -> TransactionDriver:
+    """Wait until the key is free, then start a transaction under it.
+
+    `timeout`, in seconds, covers both the wait and the transaction. The errors of `engine.begin`
+    propagate.
+
+    Raises:
+        AlreadyDecided: The key has already committed.
+        TransactionAborted: Another attempt held the key until the deadline. Retryable.
+        LogUnavailable: The log did not respond before the deadline.
+    """
+    deadline = engine.loop.time() + timeout
+    try:
+        async with asyncio.timeout_at(deadline + GRACE_SECONDS):
+            return await _begin_queued(engine, key, timeout, deadline)
+    except TimeoutError as error:
+        raise LogUnavailable(
+            f"the log did not answer within {timeout:g} s, so nothing was begun under idempotency "
+            f"key {key!r}"
+        ) from error
+
+
+class _KeyQueue:
+    """The local callers that use one key. Only the first of them polls the log."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.callers = 0
+        self.blocking_transaction: TransactionId | None = None
+        """The transaction that the first caller is waiting for."""
+        self.decided: AlreadyDecided | None = None
+
+
+_queues: WeakKeyDictionary[TransactionEngine, dict[str, _KeyQueue]] = WeakKeyDictionary()
+
+
+async def _begin_queued(
+    engine: TransactionEngine, key: str, timeout: float, deadline: float
+) -> TransactionDriver:
+    queues = _queues.setdefault(engine, {})
+    queue = queues.setdefault(check_key(key), _KeyQueue())
+    queue.callers += 1
+    try:
+        try:
+            async with asyncio.timeout_at(deadline):
+                await queue.lock.acquire()
+        except TimeoutError:
+            if queue.blocking_transaction is None:
+                raise
+            raise _key_in_use_error(key, queue.blocking_transaction) from None
+        try:
+            if queue.decided is not None:
+                raise _copy_error(queue.decided)
+            return await _acquire_key_and_begin(engine, key, timeout, deadline, queue)
+        except AlreadyDecided as decided:
+            queue.decided = decided
+            raise
+        finally:
+            queue.lock.release()
+    finally:
+        queue.callers -= 1
+        if not queue.callers:
+            del queues[key]
+
+
+def _copy_error(decided: AlreadyDecided) -> AlreadyDecided:
+    """Copy the exception, so that each caller gets its own traceback."""
+    return AlreadyDecided(
+        decided.key,
+        transaction_id=decided.transaction_id,
+        outcome=decided.outcome,
+        attachment=decided.attachment,
+        asked=decided.asked,
+    )
+
+
+def _key_in_use_error(key: str, transaction: TransactionId) -> TransactionAborted:
+    return TransactionAborted(
+        f"idempotency key {key!r} is in use by transaction {transaction}, which did not end before "
+        "the deadline",
+        retryable=True,
+    )
+
+
+async def _acquire_key_and_begin(
+    engine: TransactionEngine, key: str, timeout: float, deadline: float, queue: _KeyQueue
+) -> TransactionDriver:
+    claim, expected = Claim(KEY_SPACE, key), None
+    while True:
+        transaction = engine.generate_id()
+        attempt = KeyAttempt(transaction, int(timeout * 1000), engine.member)
+        state = await engine.log.name_attempt(claim, attempt, expected)
+        if state.committed and state.holder is not None:
+            _log_debug(
+                state.holder, "repeated", "key %r was committed by it: a repeat ends here", key
+            )
+            subject = (
+                f"idempotency key {key!r} has committed transaction {state.holder}; its record"
+            )
+            attachment, fingerprint = split_attachment(
+                engine.payloads.decode(state.attachment, subject)
+            )
+            raise AlreadyDecided(
+                key,
+                transaction_id=state.holder,
+                outcome=Outcome.COMMITTED,
+                attachment=attachment,
+                asked=fingerprint,
+            )
+        if state.holder is None and state.attempt == attempt:
+            remaining = deadline - engine.loop.time()
+            _log_debug(transaction, "attempt", "acquired key %r", key)
+            return engine.begin(remaining, (claim,), transaction)
+        queue.blocking_transaction = state.holder or (
+            state.attempt.transaction if state.attempt else None
+        )
+        expected = await _PreviousAttempt(engine, key, state, deadline).resolve()
+
+
+class _PreviousAttempt:
+    """The attempt that currently holds a key, and that the caller must wait for or abort."""
+
+    def __init__(
+        self, engine: TransactionEngine, key: str, state: KeyState, deadline: float
+    ) -> None:
+        self._engine = engine
+        self._key = key
+        self._state = state
+        self._deadline = deadline
+        self._loop = asyncio.get_running_loop()
+        self._expires_at = self._loop.time() + _seconds_left(state.attempt, engine.clock.now_ms())
+
+    async def resolve(self) -> TransactionId | None:
+        """Wait until the attempt's outcome is final. Return its id, or None if there is none."""
+        attempt = self._state.attempt
+        transaction = self._state.holder or (attempt.transaction if attempt is not None else None)
+        if transaction is None:
+            return None
+        _log_debug(transaction, "awaited", "has key %r, for which another attempt waits", self._key)
+
+        async def is_over() -> bool:
+            if not await self._is_expired():
+                return False
+            message = "its time under key %r is over, or its owner dead: abort is proposed"
+            _log_debug(transaction, "superseded", message, self._key)
+            return True
+
+        pause = partial(self._sleep, transaction)
+        await resolve_attempt(self._engine.log, transaction, is_over=is_over, pause=pause)
+        return transaction
+
+    async def _is_expired(self) -> bool:
+        """Return True if the attempt has timed out or its owner is dead.
+
+        A wrong result, from clock skew or a misjudged member, harms only the previous attempt.
+        """
+        if self._loop.time() >= self._expires_at:
+            return True
+        attempt, members = self._state.attempt, self._engine.members
+        return attempt is not None and attempt.member not in await members.alive(promptly=True)
+
+    async def _sleep(self, transaction: TransactionId, delay: float) -> None:
+        remaining = self._deadline - self._loop.time()
+        if remaining <= 0:
+            raise _key_in_use_error(self._key, transaction)
+        await asyncio.sleep(min(delay, remaining))
+
+
+def _log_debug(transaction: TransactionId, event_name: str, message: str, key: str) -> None:
+    log_transaction(logger, logging.DEBUG, transaction, event_name, message, key, key=key)
+
+
+def _seconds_left(attempt: KeyAttempt | None, now_ms: int) -> float:
+    if attempt is None:
+        return 0.0
+    age_ms = max(now_ms - id_time_ms(attempt.transaction), 0)
+    return max(attempt.timeout_ms - age_ms, 0) / 1000

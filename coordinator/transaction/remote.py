@@ -1,0 +1,242 @@
+"""Transactions that span services: the callee's side, and the caller's enlistment of its votes.
+
+A called service works in a `CalleeTransaction` and returns its votes with its response. The caller
+adds them to its transaction with `enlist_votes`. There is no separate prepare request: the callee
+proposes its commit as usual, but the proposal goes to the caller instead of the log. From then on
+only the log determines the outcome, and any branch that is missing from the record is rolled back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from logging import DEBUG
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from .. import tracing
+from ..engine.driver import TransactionDriver
+from ..errors import ConfigurationError, TransactionAborted, TransactionError
+from ..events import CommitRequested, Enlisted
+from ..log.base import CompletionMark, Log, Proposal
+from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId, Vote, VoteKind, Xid
+from ..protocol import TransactionStateMachine
+from ..runtime.timers import get_deadline_timer
+from .transaction import GRACE_SECONDS, GlobalTransaction
+
+if TYPE_CHECKING:
+    from ..engine.engine import TransactionEngine
+    from ..participant import BranchCompleter, LoggingLastResource, Participant
+
+
+class CalleeVotes(msgspec.Struct, frozen=True):
+    """The votes that a called service returns at the end of a call.
+
+    Attributes:
+        branches: The prepared branches, with their tokens.
+        refusal: If set, why the transaction must abort. Nothing is prepared then.
+        retryable: True if running the aborted transaction again may succeed.
+    """
+
+    branches: tuple[Branch, ...] = ()
+    refusal: str = ""
+    retryable: bool = False
+
+
+class _CalleeContext:
+    """A `DriverContext` that captures the commit proposal for the caller instead of logging it."""
+
+    def __init__(self, engine: TransactionEngine) -> None:
+        self.log = cast(Log, self)
+        self.stats = engine.stats
+        self.participants = engine.participants
+        self.fast_path = engine.fast_path
+        self.logging_resources: Mapping[str, LoggingLastResource] = {}
+        self.retry_first = engine.retry_first
+        self.retry_most = engine.retry_most
+        self.report = engine.log.report
+        self.proposed: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
+
+    async def propose(self, proposal: Proposal) -> Any:
+        """Capture the decision, then block until the driver is abandoned after the vote."""
+        self.proposed.set_result(proposal.decision)
+        await asyncio.get_running_loop().create_future()
+
+    def record_completion(self, mark: CompletionMark) -> None:
+        """Do nothing: the caller records the completion of branches."""
+
+    def on_driver_done(self, driver: TransactionDriver) -> None:
+        """Do nothing: the engine does not track callees, as several may share a transaction id."""
+
+
+class CalleeTransaction(GlobalTransaction):
+    """The part of a caller's transaction that one request performs in this service.
+
+    It must be created on the engine's loop, and is finished only by `vote`.
+
+    Args:
+        engine: This service's engine.
+        name: The caller's transaction id.
+        seconds: The time remaining until the caller's deadline.
+        blocking: Whether the transaction is synchronous. By default, its first use decides.
+        headers: The request's trace headers.
+    """
+
+    def __init__(
+        self,
+        engine: TransactionEngine,
+        name: TransactionId,
+        seconds: float,
+        *,
+        blocking: bool | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        self._context = _CalleeContext(engine)
+        deadline = asyncio.get_running_loop().time() + seconds
+        driver = TransactionDriver(
+            self._context, TransactionStateMachine(name, private=False), deadline=deadline
+        )
+        tracing.trace_transaction(driver, headers)
+        super().__init__(engine, driver, seconds, blocking=bool(blocking))
+        self._is_mode_fixed = blocking is not None
+        self._has_voted = False
+        self.expire_at_the_deadline()
+
+    @property
+    def has_ended(self) -> bool:
+        """True once it has voted. Later work, such as a background task, is not part of it."""
+        return self._has_voted
+
+    @property
+    def remote_branches(self) -> Mapping[BranchId, Participant]:
+        """For each branch of a service that this one called, the participant that finishes it."""
+        return self._driver.remote_branches
+
+    @property
+    def has_worked(self) -> bool:
+        """True if any participant is enlisted here."""
+        return bool(self._driver.core.branches)
+
+    @property
+    def abort_cause(self) -> TransactionAborted | None:
+        """The reason why it will abort regardless of the handler's response, if any."""
+        return self._abort_cause
+
+    def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
+        if not self._is_mode_fixed:
+            self._is_mode_fixed, self.blocking = True, blocking
+        super().refuse_unless_of(verb, blocking=blocking)
+
+    def start_saga(self, start: SagaStart) -> SagaStart:
+        raise TransactionError(
+            f"saga {start.saga} cannot be started in a called service, since its caller's commit "
+            "would have to begin it: start it in the service that began the transaction"
+        )
+
+    async def enlist(
+        self, participant: Participant, *, one_phase: bool = False, last_resource: bool = False
+    ) -> Xid:
+        """Enlist as `GlobalTransaction.enlist` does, but reject a last resource."""
+        if last_resource:
+            raise ConfigurationError(
+                f"{participant.name} cannot prepare, so it can take part only in the service that "
+                "began the transaction: use it there, or in another mode"
+            )
+        return await super().enlist(participant)
+
+    def abandon(self, reason: str) -> None:
+        """Roll back, if still active or preparing, because the caller no longer needs the votes."""
+        if self._driver.core.phase in (Phase.ACTIVE, Phase.PREPARING):
+            self._abort(DEBUG, reason, retryable=True)
+
+    async def vote(self, error: BaseException | None) -> CalleeVotes:
+        """Finish the call: prepare and return the votes, or roll back if there is an error.
+
+        Afterwards no connections are held, and the caller's decision resolves the prepared
+        branches.
+        """
+        self.is_left = True
+        get_deadline_timer(self.loop).clear(self)
+        try:
+            if self._locks and error is None and self._abort_cause is None:
+                # The caller's decision does not check the locks that this service holds.
+                try:
+                    await self._confirm_locks()
+                except asyncio.CancelledError:
+                    self.abandon("the call was cancelled")
+                    raise
+            cause = error or self._abort_cause
+            if cause is not None:
+                await self._roll_back(str(cause), cause)
+                retryable = bool(getattr(cause, "retryable", False))
+                return CalleeVotes(refusal=str(cause) or type(cause).__name__, retryable=retryable)
+            return await self._prepare()
+        finally:
+            self._has_voted = True
+            tracing.end_trace(self._driver)
+            if self.token is not None and self._owns_slot:
+                self.token.release()
+
+    async def _prepare(self) -> CalleeVotes:
+        driver, core = self._driver, self._driver.core
+        if core.phase is Phase.ACTIVE:
+            driver.post(CommitRequested())
+        remaining = max(driver.deadline - self.loop.time(), 0.0)
+        done = self.loop.create_task(driver.wait_done(remaining + GRACE_SECONDS))
+        awaited: set[asyncio.Future[Any]] = {done, self._context.proposed}
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        done.cancel()
+        if not self._context.proposed.done():
+            await asyncio.wait({self.look_for_waits()})
+            self.abandon(self._deadline_message)
+            reason = self.why_late if self.expired else core.reason
+            return CalleeVotes(refusal=reason or self.why_late, retryable=core.retryable)
+        named = self._context.proposed.result().branches
+        driver.abandon()
+        prepared = {branch.id for branch in named}
+        readers = [branch for branch in core.branches if branch.id not in prepared]
+        # A read-only session cannot wait for a decision that may go to another process or never
+        # come.
+        commits = (
+            self._engine.participants[reader.participant].commit(reader) for reader in readers
+        )
+        await asyncio.gather(*commits, return_exceptions=True)
+        if named:
+            self._engine.track_remote(core.id, driver.deadline)
+        return CalleeVotes(named)
+
+
+def enlist_votes(
+    transaction: GlobalTransaction, branches: Iterable[Branch], service: BranchCompleter
+) -> None:
+    """Add branches that a called service has prepared to the caller's transaction.
+
+    Phase two of these branches goes only to `service`. Call this on the transaction's event loop.
+
+    Raises:
+        TransactionError: The commit or rollback has already started. The decision will not include
+            the branches, so the called service rolls them back.
+    """
+    driver = transaction._driver
+    if transaction.is_over:
+        raise TransactionError(
+            f"transaction {driver.core.id} was {driver.core.phase} when the response arrived: the "
+            "called service rolls its work back. Wait for every call before the function returns"
+        )
+    for branch in branches:
+        vote = Vote(VoteKind.PREPARED, branch.token)
+        driver.remote_branches[branch.id] = cast(
+            "Participant", service
+        )  # it is never asked to prepare
+        driver.post(Enlisted(Branch(branch.xid, branch.participant), vote))
+
+
+def trace_headers(transaction: GlobalTransaction) -> Mapping[str, str]:
+    """Return the headers that make a call's spans children of the transaction's span."""
+    return tracing.get_trace_headers(transaction._driver)
+
+
+def get_decision_log(transaction: GlobalTransaction) -> Log:
+    """Return the log that will record the transaction's decision."""
+    return transaction._engine.log

@@ -1,0 +1,306 @@
+"""Framework-independent logic of a called service: validate calls, vote and run phase two."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Generic, TypeVar
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
+from syncpoint.coordinator.model import (
+    Branch,
+    BranchId,
+    BranchOutcome,
+    LogId,
+    TransactionId,
+    id_time_ms,
+    parse_transaction_id,
+)
+from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.runtime import failpoint
+from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
+from syncpoint.coordinator.transaction.decorator import is_retryable, walk_causes
+from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
+
+from .fencing import FENCE_HEADER, find_lost_lock, parse_fences
+from .messages import (
+    CallMessage,
+    InvalidMessage,
+    InvalidSignature,
+    MessageSigner,
+    SecondPhaseRequest,
+    SecondPhaseResponse,
+    VotesMessage,
+    WireBranch,
+)
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+class ExpiringMap(Generic[_K, _V]):
+    """Keeps entries for at least `seconds`. Correctness must not depend on an expired entry."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._entries: dict[_K, tuple[float, _V]] = {}
+
+    def put(self, key: _K, value: _V) -> None:
+        now = time.monotonic()
+        while self._entries:
+            oldest = next(iter(self._entries))
+            if self._entries[oldest][0] > now - self._seconds:
+                break
+            del self._entries[oldest]
+        self._entries.pop(key, None)  # keep the dict ordered by insertion time
+        self._entries[key] = now, value
+
+    def get(self, key: _K) -> _V | None:
+        entry = self._entries.get(key)
+        return None if entry is None else entry[1]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._entries
+
+
+logger = logging.getLogger("syncpoint.http")
+
+MAX_REASON_LENGTH = 500
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
+"""The votes are sent in a response header, so the body is buffered until they are known."""
+
+RESPONSE_TOO_LONG = (
+    f"the response to a call within a transaction is longer than {MAX_RESPONSE_BYTES} bytes, and "
+    "must be buffered until the votes are sent: make it shorter, or stream it outside the "
+    "transaction"
+)
+
+
+SELF_DEADLOCK_HINT = (
+    ". The transaction itself may hold that lock, in another call: calls do not see each other's "
+    "work, so let one call do all the work on a row, also where the called service calls back"
+)
+_LOCK_NOT_AVAILABLE = "55P03"  # SQLSTATE of a lock timeout
+
+
+class CallRejected(Exception):
+    """A request was rejected before any work was done. `status` is the HTTP status code."""
+
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class CallHandler:
+    """Logic shared by the ASGI and WSGI middleware. `secret` is the cluster's shared secret."""
+
+    def __init__(self, coordinator: Coordinator, secret: str) -> None:
+        if not isinstance(coordinator, Coordinator):
+            raise ConfigurationError(
+                f"coordinator is {coordinator!r}: give the Coordinator whose participants the "
+                "service works with"
+            )
+        self.coordinator = coordinator
+        self._signer = MessageSigner(secret)
+        self._running: dict[str, tuple[TransactionId, CalleeTransaction]] = {}
+        self._end_tasks: set[asyncio.Task[str]] = set()
+        # Keyed by call or branch id, and local to this process. Work that another process of the
+        # service cannot finish without these entries is left to the recovery sweep.
+        seconds = 2 * coordinator.settings.timeout_max
+        self._prepared: ExpiringMap[str, tuple[Branch, ...]] = ExpiringMap(seconds)
+        self._abandoned: ExpiringMap[str, None] = ExpiringMap(seconds)
+        self._downstream: ExpiringMap[BranchId, Participant] = ExpiringMap(seconds)
+        """The downstream service that finishes each branch prepared by a nested call."""
+
+    async def check_fences(self, header: str | None) -> None:
+        """Raise `CallRejected` if the fencing header names a lock that the caller has lost."""
+        if header is None:
+            return
+        with _log_rejections():
+            try:
+                fences = parse_fences(header)
+            except ValueError as error:
+                raise CallRejected(400, f"header {FENCE_HEADER} refused: {error}") from error
+            engine = self.coordinator.engine()
+            if lost := await find_lost_lock(engine.log, engine.identity.id, fences):
+                raise CallRejected(409, f"lock {lost!r} has been released or has another holder")
+
+    def begin(
+        self, header: str, trace: str | None, *, blocking: bool | None = None
+    ) -> tuple[CalleeTransaction, str]:
+        """Join the transaction named in `header`. Must run on the coordinator's event loop.
+
+        `trace` is the `traceparent` header. Returns the transaction and the call id to pass to
+        `end`. Raises `CallRejected`.
+        """
+        with _log_rejections():
+            return self._begin(header, trace, blocking)
+
+    def _begin(
+        self, header: str, trace: str | None, blocking: bool | None
+    ) -> tuple[CalleeTransaction, str]:
+        engine = self.coordinator.engine()
+        try:
+            call = self._signer.verify(header, CallMessage)
+            transaction_id = parse_transaction_id(call.transaction)
+        except (InvalidMessage, ValueError) as error:
+            status = 403 if isinstance(error, InvalidSignature) else 400
+            raise CallRejected(status, f"header refused: {error}") from error
+        _require_same_log(engine, call.log)
+        age = (now_ms() - id_time_ms(transaction_id)) / 1000
+        max_timeout = engine.settings.timeout_max
+        if transaction_id < engine.horizon or age > 2 * max_timeout:
+            raise CallRejected(
+                410,
+                f"transaction {transaction_id} began {age:.0f} s ago, and none of this "
+                "cluster lasts longer "
+                f"than {max_timeout:g} s: it was decided long ago",
+            )
+        if not 0 < call.seconds <= max_timeout:
+            raise CallRejected(
+                408,
+                f"transaction {transaction_id} has {call.seconds:g} s left: its deadline "
+                "has passed",
+            )
+        if call.call in self._abandoned:
+            raise CallRejected(409, "the caller abandoned this call before it arrived")
+        if call.call in self._running or call.call in self._prepared:
+            raise CallRejected(503, "this call was already served: an intermediary has repeated it")
+        headers = {"traceparent": trace} if trace else None
+        transaction = CalleeTransaction(
+            engine, transaction_id, call.seconds, blocking=blocking, headers=headers
+        )
+        self._running[call.call] = transaction_id, transaction
+        return transaction, call.call
+
+    async def end(self, call: str, status: int, error: BaseException | None) -> str:
+        """Prepare or roll back the call's work, and return the value of the votes header.
+
+        `status` is the handler's response status; an error status rolls back any work. The
+        operation completes even if the caller is cancelled, and the votes are then discarded.
+        """
+        task = asyncio.get_running_loop().create_task(self._end(call, status, error))
+        self._end_tasks.add(task)
+        task.add_done_callback(self._end_tasks.discard)
+        return await asyncio.shield(task)
+
+    async def _end(self, call: str, status: int, error: BaseException | None) -> str:
+        transaction_id, transaction = self._running[call]
+        if error is None and status >= 400 and transaction.has_worked:
+            error = TransactionAborted(f"the service answered {status} after it had begun to work")
+        unknown = await transaction.hooks.check_outside_work()
+        error = unknown or transaction.abort_cause or error
+        if error is not None:
+            hint = SELF_DEADLOCK_HINT if any(map(_is_lock_timeout, walk_causes(error))) else ""
+            retryable = unknown is None and (bool(hint) or is_retryable(error))
+            reason = str(error) or type(error).__name__
+            error = TransactionAborted(reason + hint, retryable=retryable)
+        try:
+            votes = await transaction.vote(error)
+        finally:
+            del self._running[call]
+        for branch, service in transaction.remote_branches.items():
+            self._downstream.put(branch, service)
+        self._prepared.put(call, votes.branches)
+        if call in self._abandoned:
+            await self._finish_branches(self.coordinator.engine(), (), votes.branches)
+        if votes.refusal:
+            log_transaction(
+                logger, logging.DEBUG, transaction_id, "voted-no", "a call ends without its work"
+            )
+        failpoint.reach("answer:before", transaction)
+        return self._signer.sign(_votes_message(call, votes, outside=unknown is not None))
+
+    async def second_phase(self, body: bytes, *, has_call_header: bool) -> str:
+        """Commit or roll back branches as the request in `body` says. Raises `CallRejected`.
+
+        `has_call_header` is whether the request arrived with `CALL_HEADER`.
+        """
+        with _log_rejections():
+            return await self._second_phase(body, has_call_header)
+
+    async def _second_phase(self, body: bytes, has_call_header: bool) -> str:
+        engine = self.coordinator.engine()
+        try:
+            request = self._signer.verify(body.decode("ascii", "replace"), SecondPhaseRequest)
+            commit = [item.branch for item in request.commit]
+            rollback = [item.branch for item in request.rollback]
+        except InvalidMessage as error:
+            raise CallRejected(403, f"second phase refused: {error}") from error
+        _require_same_log(engine, request.log)
+        failpoint.reach("second-phase:before", engine)
+        known = tuple(
+            call for call in request.given_up if call in self._running or call in self._prepared
+        )
+        for call in request.given_up:
+            self._abandoned.put(call, None)
+            if call in self._running:
+                self._running[call][1].abandon("its caller has abandoned this call")
+            rollback += self._prepared.get(call) or ()
+        endings, errors = await self._finish_branches(engine, commit, rollback)
+        if commit:
+            engine.untrack_remote(request.transaction)
+        failpoint.reach("second-phase:after", engine)
+        return self._signer.sign(
+            SecondPhaseResponse(request.transaction, endings, errors, known, has_call_header)
+        )
+
+    async def _finish_branches(
+        self, engine: TransactionEngine, commit: Iterable[Branch], rollback: Iterable[Branch]
+    ) -> tuple[dict[BranchId, BranchOutcome], str]:
+        """Return the outcome of each finished branch, and the errors of the others."""
+        endings: dict[BranchId, BranchOutcome] = {}
+        errors: list[str] = []
+
+        async def end(branch: Branch, *, is_commit: bool) -> None:
+            local = engine.participants.get(branch.participant)
+            participant = self._downstream.get(branch.id) or local
+            if participant is None:
+                errors.append(f"this service has no participant {branch.participant!r}")
+                return
+            try:
+                call = participant.commit if is_commit else participant.rollback
+                endings[branch.id] = await call(branch)
+            except Exception as error:
+                errors.append(f"{branch.participant}: {error}")
+
+        await asyncio.gather(
+            *(end(item, is_commit=True) for item in commit),
+            *(end(item, is_commit=False) for item in rollback),
+        )
+        return endings, "; ".join(errors)
+
+
+@contextmanager
+def _log_rejections() -> Iterator[None]:
+    """Log rejected calls, which point to untrusted callers or misconfigured services."""
+    try:
+        yield
+    except CallRejected as rejected:
+        reason = str(rejected)
+        message = "a call was refused: %s"
+        log_event(logger, logging.WARNING, "call-refused", message, reason, reason=reason)
+        raise
+
+
+def _is_lock_timeout(error: BaseException) -> bool:
+    return getattr(error, "sqlstate", None) == _LOCK_NOT_AVAILABLE
+
+
+def _require_same_log(engine: TransactionEngine, log: LogId) -> None:
+    if log != engine.identity.id:
+        raise CallRejected(
+            409,
+            f"the caller's transactions are decided in log {log}, and this service uses log "
+            f"{engine.identity.id}: give both the same log, since no other could decide for both",
+        )
+
+
+def _votes_message(call: str, votes: CalleeVotes, *, outside: bool) -> VotesMessage:
+    branches = tuple(WireBranch.from_branch(branch) for branch in votes.branches)
+    return VotesMessage(call, branches, votes.refusal[:MAX_REASON_LENGTH], votes.retryable, outside)

@@ -1,0 +1,311 @@
+"""The caller's state for one service in one transaction: its calls, votes and phase two."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Sequence
+from functools import partial
+
+import httpx
+
+from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
+from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
+from syncpoint.coordinator.transaction.remote import enlist_votes, get_decision_log
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .messages import (
+    CALL_HEADER,
+    PROBE,
+    REFUSED_HEADER,
+    SECOND_PHASE_PATH,
+    VOTES_HEADER,
+    CallMessage,
+    InvalidMessage,
+    MessageSigner,
+    SecondPhaseRequest,
+    SecondPhaseResponse,
+    VotesMessage,
+    WireBranch,
+)
+
+SECOND_PHASE_TIMEOUT = 10.0
+CALL_QUERY_TIMEOUT = 2.0
+_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
+_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+_TIMEOUT_EXTENSION = {"timeout": httpx.Timeout(SECOND_PHASE_TIMEOUT).as_dict()}
+
+
+def second_phase_url(base: httpx.URL) -> httpx.URL:
+    """Return the URL at which a service accepts second-phase requests."""
+    return base.copy_with(path=base.path.rstrip("/") + SECOND_PHASE_PATH)
+
+
+class RemoteService:
+    """A called service, as seen by one transaction. Used on the transaction's event loop.
+
+    In phase two it acts as a proxy for the service's participants. Branches that finish at the same
+    time share one request.
+    """
+
+    def __init__(
+        self,
+        base: httpx.URL,
+        transaction: GlobalTransaction,
+        signer: MessageSigner,
+        sender: httpx.AsyncBaseTransport,
+        urls_that_voted: set[str],
+    ) -> None:
+        """`urls_that_voted` is the shared set of services that have voted in any transaction."""
+        self.name = str(base)
+        self._address = second_phase_url(base)
+        # Keep no reference to the transaction, which is the weak key for this object.
+        self._decisions = get_decision_log(transaction)
+        self._log = transaction.log_id
+        self._id = transaction.id  # reading the id forces the commit to be logged
+        self._signer = signer
+        self._sender = sender
+        self._urls_that_voted = urls_that_voted
+        self._pending_calls: dict[str, str] = {}
+        """The URL of each unanswered call, by call id."""
+        self._lost_calls: set[str] = set()
+        self._commit: list[Branch] = []
+        self._rollback: list[Branch] = []
+        self._sending: asyncio.Task[SecondPhaseResponse] | None = None
+        self._header_arrives = False
+        """True once `CALL_HEADER` is known to have reached the service in this transaction."""
+
+    # Calls.
+
+    @property
+    def waits(self) -> Sequence[str]:
+        """A description of each unanswered call, for timeout messages."""
+        return [f"{address} had not answered" for address in self._pending_calls.values()]
+
+    async def begin(self, transaction: GlobalTransaction, url: httpx.URL) -> CallMessage:
+        """Register a new call and return the message for its header.
+
+        If an earlier response was lost, first have the service roll back that call, which may hold
+        row locks that this one needs.
+        """
+        if self._lost_calls:
+            abandoned, self._lost_calls = tuple(self._lost_calls), set()
+            try:
+                await self._post(SecondPhaseRequest(self._log, self._id, given_up=abandoned))
+            except (httpx.HTTPError, TransactionError):
+                self._lost_calls |= {*abandoned}  # the call itself will show if the service is up
+        seconds = transaction.deadline - asyncio.get_running_loop().time()
+        call = secrets.token_hex(8)
+        self._pending_calls[call] = f"{url.scheme}://{url.netloc.decode()}{url.path}"
+        return CallMessage(self._log, self._id, call, max(seconds, 0.0))
+
+    def record_lost_call(
+        self, transaction: GlobalTransaction, call: CallMessage, method: str, error: BaseException
+    ) -> None:
+        """Record that a call got no response. The decision will not include its branches."""
+        self._pending_calls.pop(call.call, None)
+        self._lost_calls.add(call.call)
+        if method not in _SAFE_METHODS:
+            was_sent = not isinstance(error, _NOT_SENT_ERRORS)
+            transaction.hooks.outside_work_checks.append(
+                partial(self._check_lost_call, transaction, call, was_sent)
+            )
+
+    async def _check_lost_call(
+        self, transaction: GlobalTransaction, call: CallMessage, was_sent: bool
+    ) -> None:
+        """Doom the transaction if a lost call may have been served outside it.
+
+        If the service cannot be queried, the call counts as inside if the service has ever voted.
+        """
+        if self._header_arrives:
+            return
+        remaining = transaction.deadline - asyncio.get_running_loop().time()
+        result = await self._abandon_and_query(
+            call, remaining / 4 if remaining > 0 else CALL_QUERY_TIMEOUT
+        )
+        if result is None:
+            may_be_outside = was_sent and self.name not in self._urls_that_voted
+        else:
+            may_be_outside = result.carried is False and call.call not in result.known
+        if may_be_outside:
+            unknown = self._record_unknown_outcome(transaction, call, "has not answered")
+            transaction.doom(TransactionAborted(str(unknown), transaction_id=self._id))
+
+    async def process_response(
+        self,
+        transaction: GlobalTransaction,
+        call: CallMessage,
+        method: str,
+        status: int,
+        headers: httpx.Headers,
+    ) -> None:
+        """Add a response's votes to the transaction, or doom the transaction with the reason.
+
+        Raises `TransactionError` if the commit or rollback started before the response arrived, and
+        `OutcomeUnknown` if the service may have worked outside the transaction.
+        """
+        self._pending_calls.pop(call.call, None)
+        may_be_outside = (
+            method not in _SAFE_METHODS
+            and VOTES_HEADER not in headers
+            and REFUSED_HEADER not in headers
+        )
+        if may_be_outside:  # until the service confirms otherwise
+            self._record_unknown_outcome(transaction, call, f"answered {status} without votes")
+        try:
+            votes = self._read_votes(call, status, headers)
+        except InvalidMessage as error:
+            self._lost_calls.add(call.call)
+            reason = f"{self.name} answered {status}, but {error}"
+            transaction.doom(
+                TransactionAborted(reason, transaction_id=self._id, retryable=status == 503)
+            )
+            if may_be_outside and not await self._had_no_outside_effect(call, status):
+                raise transaction.hooks.unknown_outcomes[call.call] from None
+            transaction.hooks.unknown_outcomes.pop(call.call, None)
+            return
+        self._header_arrives = True
+        self._urls_that_voted.add(self.name)
+        if votes.refusal:
+            reason = f"{self.name} cannot commit: {votes.refusal}"
+            cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)
+            transaction.doom(cause)
+            if votes.outside:
+                unknown = self._unknown_outcome(reason)
+                transaction.hooks.unknown_outcomes[call.call] = unknown
+                raise unknown
+            return
+        branches = [wire_branch.branch for wire_branch in votes.branches]
+        if branches:
+            enlist_votes(transaction, branches, self)
+
+    def _record_unknown_outcome(
+        self, transaction: GlobalTransaction, call: CallMessage, problem: str
+    ) -> OutcomeUnknown:
+        """Record, and return as an error, that the service may have committed on its own."""
+        unknown = self._unknown_outcome(
+            f"{self.name} {problem}. If it has no TransactionMiddleware, or a proxy on the "
+            "way drops "
+            f"the header {CALL_HEADER}, it has committed its work outside the transaction; "
+            "everything else is rolled back (`syncpoint check` detects this)"
+        )
+        transaction.hooks.unknown_outcomes[call.call] = unknown
+        return unknown
+
+    def _unknown_outcome(self, reason: str) -> OutcomeUnknown:
+        where = "at what that service did"
+        return OutcomeUnknown(reason, transaction_id=self._id, recorded=False, where=where)
+
+    async def _had_no_outside_effect(self, call: CallMessage, status: int) -> bool:
+        """Return whether a call that was answered without votes left no durable change.
+
+        The process that served the call knows. For an error or a redirect, any process of the
+        service can tell: if `CALL_HEADER` gets through, the service would have sent votes, so an
+        intermediary responded. If the service cannot tell, whether it has voted before decides.
+        """
+        result = await self._abandon_and_query(call)
+        is_error = status >= 300
+        if result is None:
+            return status >= 500 and self.name in self._urls_that_voted
+        header_arrives = (
+            self.name in self._urls_that_voted if result.carried is None else result.carried
+        )
+        return call.call in result.known or (is_error and header_arrives)
+
+    async def _abandon_and_query(
+        self, call: CallMessage, seconds: float = CALL_QUERY_TIMEOUT
+    ) -> SecondPhaseResponse | None:
+        """Abandon a call and return what the service knows of it, or None if the query fails."""
+        try:
+            async with asyncio.timeout(min(seconds, CALL_QUERY_TIMEOUT)):
+                result = await self._post(
+                    SecondPhaseRequest(self._log, self._id, given_up=(call.call,))
+                )
+        except (httpx.HTTPError, TransactionError, TimeoutError):
+            return None
+        self._header_arrives = self._header_arrives or bool(result.carried)
+        return result
+
+    def _read_votes(self, call: CallMessage, status: int, headers: httpx.Headers) -> VotesMessage:
+        text = headers.get(VOTES_HEADER)
+        if text is None:
+            rejection = headers.get(REFUSED_HEADER)
+            raise InvalidMessage(
+                f"it refused the transaction: {rejection}"
+                if rejection
+                else f"without its votes (the header {VOTES_HEADER}), so it is not known whether "
+                "it has worked: either it has no TransactionMiddleware, or a proxy on the "
+                "way drops the header"
+            )
+        votes = self._signer.verify(text, VotesMessage)
+        if votes.call != call.call:
+            raise InvalidMessage("with the votes of another call: is there a cache on the way?")
+        return votes
+
+    # Phase two, as a proxy for the service's participants.
+
+    async def commit(self, branch: Branch) -> BranchOutcome:
+        """Commit a branch. Raises if the request fails, unless the service's sweep resolved it."""
+        try:
+            return await self._finish(self._commit, branch)
+        except (httpx.HTTPError, TransactionError):
+            record = (await self._decisions.read(self._id)).record
+            if record is None or branch.id in record.ended:
+                return FINISHED
+            for incident in await self._decisions.incidents():
+                if incident.gid == str(branch.xid):  # its sweep opened an incident
+                    return BranchOutcome(
+                        incident.kind or BranchOutcomeKind.HEURISTIC_HAZARD, incident.evidence
+                    )
+            raise
+
+    async def rollback(self, branch: Branch) -> BranchOutcome:
+        """Try once to roll back a branch. On failure the service's own sweep rolls it back."""
+        try:
+            return await self._finish(self._rollback, branch)
+        except (httpx.HTTPError, TransactionError) as error:
+            return BranchOutcome(
+                BranchOutcomeKind.FINISHED, f"left to the sweep of {self.name}: {error}"
+            )
+
+    async def _finish(self, branches: list[Branch], branch: Branch) -> BranchOutcome:
+        branches.append(branch)
+        if self._sending is None:
+            # The task starts after the other ready tasks have added their branches.
+            self._sending = asyncio.get_running_loop().create_task(self._send_batch())
+        result = await asyncio.shield(self._sending)
+        if branch.id not in result.endings:
+            raise TransactionError(f"{self.name} has not ended branch {branch.xid}: {result.left}")
+        return result.endings[branch.id]
+
+    async def _send_batch(self) -> SecondPhaseResponse:
+        commit, self._commit = tuple(map(WireBranch.from_branch, self._commit)), []
+        rollback, self._rollback = tuple(map(WireBranch.from_branch, self._rollback)), []
+        self._sending = None
+        abandoned = tuple(
+            self._lost_calls | self._pending_calls.keys()
+        )  # late responses no longer count
+        return await self._post(
+            SecondPhaseRequest(self._log, self._id, commit, rollback, abandoned)
+        )
+
+    async def _post(self, message: SecondPhaseRequest) -> SecondPhaseResponse:
+        request = httpx.Request(
+            "POST",
+            self._address,
+            content=self._signer.sign(message),
+            headers={CALL_HEADER: PROBE},
+            extensions=_TIMEOUT_EXTENSION,
+        )
+        response = await self._sender.handle_async_request(request)
+        await response.aread()
+        if response.status_code != 200:
+            reason = (
+                response.headers.get(REFUSED_HEADER) or "is its TransactionMiddleware installed?"
+            )
+            raise TransactionError(f"{self._address} answered {response.status_code}: {reason}")
+        try:
+            return self._signer.verify(response.text, SecondPhaseResponse)
+        except InvalidMessage as error:
+            raise TransactionError(f"{self._address} answered, but {error}") from error

@@ -1,0 +1,1 @@
+"""Minimal Kafka protocol client: connections, metadata, requests and codecs."""

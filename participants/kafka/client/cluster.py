@@ -1,0 +1,347 @@
+"""`KafkaCluster`: the client through which the participant talks to its brokers.
+
+Transaction coordinators are cached by partition of `__transaction_state`, not by transactional id,
+because a branch may have a fresh id. A broker that reports it is not the coordinator is looked up
+again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from operator import mul
+from typing import Any, NamedTuple, TypeVar
+
+from ..config import KafkaConnectionConfig
+from ..twophase.responses import Described, Producer, ProducerIdAndEpoch, TransactionDescription
+from . import requests
+from .connection import BrokerConnection
+from .metadata import MetadataCache, RequestRefused, Topic, TopicMetadata
+from .pool import BrokerConnectionPool, KafkaUnavailable
+from .requests import COORDINATOR_ERRORS, KafkaErrorCode, KafkaRequest, format_error_code
+from .retry import RequestRetryBudget
+
+__all__ = [
+    "Cluster",
+    "Described",
+    "KafkaCluster",
+    "KafkaUnavailable",
+    "Producer",
+    "ProducerIdAndEpoch",
+    "RequestRefused",
+    "Topic",
+    "TopicMetadata",
+    "TopicPartition",
+    "TransactionDescription",
+]
+
+TRANSACTION_STATE = "__transaction_state"
+
+_T = TypeVar("_T")
+
+
+class TopicPartition(NamedTuple):
+    topic: str
+    partition: int
+
+
+class KafkaCluster:
+    """Client for one Kafka cluster, used on one event loop between `open` and `close`.
+
+    Methods that contact a broker raise `KafkaUnavailable` if the call may be retried, and
+    `ConfigurationError` if an operator must change something first.
+    """
+
+    def __init__(self, name: str, config: KafkaConnectionConfig) -> None:
+        self._name = name
+        self._config = config
+        self._connections = BrokerConnectionPool(name, config)
+        self._metadata = MetadataCache(name, config, self._connections)
+        self._coordinators: dict[tuple[bool, int | str], int] = {}
+        self._state_partitions = 0
+
+    # Opening and closing.
+
+    async def open(self) -> None:
+        """Fetch the initial metadata. Raises `ConfigurationError` if retrying cannot help."""
+        try:
+            await self.refresh()
+        except KafkaUnavailable as error:
+            fix = "start the brokers, or correct bootstrap_servers and security_protocol"
+            raise KafkaUnavailable(f"{error}. Fix: {fix}", sent=error.sent) from error
+
+    async def close(self) -> None:
+        """Close all connections. Pending requests fail with `KafkaUnavailable`."""
+        await self._connections.close()
+
+    @property
+    def request_timeout(self) -> float:
+        """Timeout of one request, in seconds."""
+        return self._config.request_timeout
+
+    @property
+    def identity(self) -> str:
+        """`kafka:` followed by the cluster id, which is the same for every client."""
+        return self._metadata.identity
+
+    async def api_versions(self) -> Mapping[int, tuple[int, int]]:
+        """Return the (min, max) version of each API key that all brokers support.
+
+        A broker without key 66 (ListTransactions) is older than 3.0. One without version 2 of it is
+        older than 4.1.
+        """
+        await self.refresh()
+        addresses = self._metadata.brokers.values()
+        per_broker = await _gather_or_cancel(
+            self._connections.versions(address) for address in addresses
+        )
+        shared = set.intersection(*(set(versions) for versions in per_broker))
+        return {
+            key: (max(v[key][0] for v in per_broker), min(v[key][1] for v in per_broker))
+            for key in shared
+        }
+
+    async def features(self) -> Mapping[str, int]:
+        """Return the cluster's finalized feature levels by name."""
+        response = await self._metadata.request_any_broker(requests.features())
+        return dict(response.levels)
+
+    @property
+    def throttle_reason(self) -> str:
+        """Message about a broker that is throttling this client, or "" if none is."""
+        return self._connections.throttle_reason
+
+    # Requests.
+
+    async def request(self, node: int, request: KafkaRequest, seconds: float | None = None) -> Any:
+        """Send a request to broker `node` and return the response.
+
+        The timeout defaults to `request_timeout`. Concurrent requests to one broker may be
+        reordered, so await each response if order matters.
+        """
+        if node not in self._metadata.brokers:
+            await self.refresh()
+        address = self._metadata.brokers.get(node)
+        if address is None:
+            message = f"{self._name}: broker {node} is not known"
+            raise KafkaUnavailable(message, sent=False)
+        limit = self.request_timeout if seconds is None else seconds
+        return await self._connections.request(address, request, limit)
+
+    async def request_all_brokers(self, make_request: Callable[[], KafkaRequest]) -> list[Any]:
+        """Refresh the metadata and return a response from every broker. Raises if any fails."""
+        await self.refresh()
+        return await _gather_or_cancel(
+            self.request(node, make_request()) for node in self._metadata.brokers
+        )
+
+    async def request_coordinator(
+        self, transactional_id: str, request: KafkaRequest, seconds: float | None = None
+    ) -> Any:
+        """Send a request to an id's transaction coordinator, retrying until the timeout.
+
+        The request is resent if its response is lost, so it must be idempotent. The caller handles
+        all error codes except `COORDINATOR_ERRORS`, which are retried here.
+        """
+        return await self._request_coordinator(False, transactional_id, request, seconds)
+
+    async def request_group_coordinator(
+        self, group: str, request: KafkaRequest, seconds: float | None = None
+    ) -> Any:
+        """Like `request_coordinator`, for the coordinator of a consumer group."""
+        return await self._request_coordinator(True, group, request, seconds)
+
+    def connection_to(self, transactional_id: str) -> BrokerConnection | None:
+        """Return a ready connection to an id's coordinator for one immediate request, or None.
+
+        The caller handles the response itself, and falls back to `request_coordinator`.
+        """
+        node = self._coordinators.get(self._coordinator_key(False, transactional_id))
+        address = None if node is None else self._metadata.brokers.get(node)
+        return None if address is None else self._connections.get_nowait(address)
+
+    def has_group_coordinator(self, group: str) -> bool:
+        """Return whether a live coordinator is cached for a consumer group."""
+        return self._coordinators.get(self._coordinator_key(True, group)) in self._metadata.brokers
+
+    async def find_group_coordinator(self, group: str) -> None:
+        """Look up a group's coordinator, which is the leader of its offsets partition.
+
+        Raises `KafkaUnavailable` while that partition has no leader.
+        """
+        await self._find_coordinator(True, group, self.request_timeout)
+
+    def evict_coordinator(self, transactional_id: str) -> None:
+        """Drop the cached coordinator of an id whose branch has finished."""
+        self._coordinators.pop((False, transactional_id), None)
+
+    async def _request_coordinator(
+        self,
+        is_group: bool,
+        key: str,
+        request: KafkaRequest,
+        seconds: float | None,
+        *,
+        idempotent: bool = True,
+    ) -> Any:
+        retry = RequestRetryBudget(self.request_timeout if seconds is None else seconds)
+        reason = "timed out"
+        while retry.remaining > 0:
+            cache_key = self._coordinator_key(is_group, key)
+            try:
+                node = self._coordinators.get(cache_key)
+                if node is None:
+                    node = await self._find_coordinator(is_group, key, retry.remaining)
+                response = await self.request(node, request, max(retry.remaining, 0.001))
+                coordinator_errors = COORDINATOR_ERRORS.intersection(requests.error_codes(response))
+                if not coordinator_errors:
+                    return response
+                reason = format_error_code(min(coordinator_errors))
+            except KafkaUnavailable as error:
+                if error.sent and not idempotent:
+                    raise
+                reason = str(error)
+                if retry.remaining > 0:
+                    with suppress(KafkaUnavailable, TimeoutError):
+                        async with asyncio.timeout(retry.remaining):
+                            await self.refresh()
+            self._coordinators.pop(cache_key, None)
+            await retry.back_off()
+        raise KafkaUnavailable(
+            f"{self._name}: the coordinator of {key} did not answer {request.name} in "
+            f"time: {reason}",
+            sent=idempotent,
+        )
+
+    async def _find_coordinator(self, is_group: bool, key: str, seconds: float) -> int:
+        """Look up and cache a coordinator. Raises `KafkaUnavailable` while there is none."""
+        request = requests.find_coordinator(key, is_group=is_group)
+        try:
+            response = await self._metadata.request_any_broker(request, seconds)
+        except KafkaUnavailable as error:
+            raise KafkaUnavailable(str(error), sent=False) from error
+        if response.error_code in COORDINATOR_ERRORS:
+            message = f"{self._name}: {key} currently has no coordinator"
+            raise KafkaUnavailable(
+                f"{message}: {format_error_code(response.error_code)}", sent=False
+            )
+        if response.error_code:
+            raise RequestRefused(response.error_code, f"{self._name}: looking for {key}")
+        node: int = response.coordinator_id
+        if not is_group and not self._state_partitions:
+            with suppress(RequestRefused):  # without the ACL, each id is looked up separately
+                self._state_partitions = len((await self.topic(TRANSACTION_STATE)).partitions)
+        self._coordinators[self._coordinator_key(is_group, key)] = node
+        return node
+
+    def _coordinator_key(self, is_group: bool, key: str) -> tuple[bool, int | str]:
+        """Return the cache key: an id's `__transaction_state` partition if known, else `key`."""
+        if is_group or not self._state_partitions:
+            return is_group, key
+        return is_group, _java_string_hash(key) % self._state_partitions
+
+    # Topics.
+
+    async def get_partitions(self, topic: str) -> Sequence[int]:
+        """Return a topic's partition numbers, from the cache if possible.
+
+        Brokers that auto-create topics do so now. Raises `RequestRefused` with
+        UNKNOWN_TOPIC_OR_PARTITION if the topic is missing.
+        """
+        return await self._metadata.get_partitions(topic)
+
+    def cached_partitions(self, topic: str) -> Sequence[int] | None:
+        """Return a topic's cached partition numbers, or None if a fetch is needed."""
+        return self._metadata.cached_partitions(topic)
+
+    def leader(self, topic: str, partition: int) -> int | None:
+        """Return the cached leader of a partition, or None if it has none."""
+        return self._metadata.leader(topic, partition)
+
+    async def refresh(self) -> None:
+        """Fetch the metadata of the brokers and of the topics in use again.
+
+        Concurrent calls share the result or error of one fetch that started after all of them.
+        """
+        await self._metadata.refresh()
+
+    async def topic(self, name: str) -> Topic:
+        """Fetch a topic's metadata without creating it. Raises `RequestRefused` if missing."""
+        return await self._metadata.topic(name)
+
+    # Transactional ids.
+
+    async def init_producer_id(
+        self, transactional_id: str, timeout_ms: int, seconds: float | None = None
+    ) -> Producer:
+        """Initialize a producer, aborting and fencing any open transaction of the id.
+
+        Retries on CONCURRENT_TRANSACTIONS, and raises `RequestRefused` for other error codes. A
+        lost response raises `KafkaUnavailable` and is not retried: the first request could arrive
+        late and abort the transaction started after the second.
+        """
+        request = requests.init_producer_id(transactional_id, timeout_ms)
+        retry = RequestRetryBudget(self.request_timeout if seconds is None else seconds)
+        operation = f"{self._name}: InitProducerId of {transactional_id}"
+        while True:
+            response = await self._request_coordinator(
+                False, transactional_id, request, retry.remaining, idempotent=False
+            )
+            if not response.error_code:
+                return Producer(response.producer_id, response.producer_epoch)
+            if response.error_code != KafkaErrorCode.CONCURRENT_TRANSACTIONS:
+                raise RequestRefused(response.error_code, operation)
+            if not await retry.back_off():
+                raise KafkaUnavailable(
+                    f"{operation}: {format_error_code(response.error_code)}", sent=False
+                )
+
+    async def describe(
+        self, transactional_id: str, seconds: float | None = None
+    ) -> Described | None:
+        """Return the coordinator's state for a transactional id, or None if the id is unknown."""
+        request = requests.describe_transactions([transactional_id])
+        response = await self.request_coordinator(transactional_id, request, seconds)
+        ((code, _, state, timeout_ms, started_ms, producer_id, epoch, topics),) = (
+            response.transaction_states
+        )
+        if code == KafkaErrorCode.TRANSACTIONAL_ID_NOT_FOUND:
+            return None
+        if code:
+            raise RequestRefused(code, f"{self._name}: DescribeTransactions of {transactional_id}")
+        partitions = tuple((topic, number) for topic, numbers in topics for number in numbers)
+        return Described(state, Producer(producer_id, epoch), timeout_ms, started_ms, partitions)
+
+
+async def _gather_or_cancel(calls: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
+    """Run the calls concurrently. If one raises, cancel the others and wait for them."""
+    tasks = [asyncio.ensure_future(call) for call in calls]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@lru_cache(maxsize=1024)
+def _java_string_hash(text: str) -> int:
+    """Compute Kafka's `Utils.abs(String.hashCode())` for ASCII text.
+
+    The minimum int32, which has no positive counterpart, maps to 0.
+    """
+    encoded = text.encode()
+    value = sum(map(mul, encoded, _hash_multipliers(len(encoded)))) % 2**32
+    return min(value, 2**32 - value) % 2**31
+
+
+@lru_cache(maxsize=256)
+def _hash_multipliers(length: int) -> Sequence[int]:
+    """Return the multiplier of each character position. Most ids have the same length."""
+    return [pow(31, exponent, 2**32) for exponent in reversed(range(length))]
+
+
+# Aliases for the names of earlier releases.
+Cluster = KafkaCluster

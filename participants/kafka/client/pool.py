@@ -1,0 +1,276 @@
+"""Pool of broker connections, shared by all work of one participant on one event loop.
+
+A broker handles one request per connection at a time. The pool therefore opens several connections
+to a broker on demand and picks the least loaded. Callers that need ordering await each response
+before they send the next request.
+
+A broker throttles a client that exceeds its quota by muting the connection for a while. Produce
+requests wait for the throttle to end, as the broker intends. All other requests use another
+connection, in particular EndTxn, which consumers are waiting for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections import defaultdict
+from collections.abc import Mapping
+from itertools import chain
+from typing import Any
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+
+from ..config import Address, KafkaConnectionConfig
+from . import aiokafka_compat
+from .codec import PRODUCE
+from .connection import BrokerConnection, BrokerConnectionLost
+from .requests import KafkaErrorCode, KafkaRequest, UnsupportedApiVersion
+
+MAX_CONNECTIONS = 8
+"""Per broker."""
+MAX_THROTTLED_CONNECTIONS = 8
+"""Additional connections allowed per broker when some are throttled."""
+
+_CLOSE_TIMEOUT = 1.0
+_SASL_ERRORS: dict[int, str] = {
+    KafkaErrorCode.UNSUPPORTED_SASL_MECHANISM: "the broker does not offer this sasl_mechanism",
+    KafkaErrorCode.ILLEGAL_SASL_STATE: "the listener does not use SASL",
+    KafkaErrorCode.SASL_AUTHENTICATION_FAILED: "the broker rejected the username or password",
+}
+
+
+class KafkaUnavailable(TransactionError):
+    """The brokers timed out or are temporarily unavailable. The call may be retried.
+
+    Attributes:
+        sent: False if the request certainly did not reach a broker.
+    """
+
+    def __init__(self, message: str, *, sent: bool = True) -> None:
+        super().__init__(message)
+        self.sent = sent
+
+
+class BrokerConnectionPool:
+    """Sends requests to brokers by address, connecting on demand."""
+
+    def __init__(self, name: str, config: KafkaConnectionConfig) -> None:
+        self._name = name
+        self._config = config
+        self._open: defaultdict[Address, list[BrokerConnection]] = defaultdict(list)
+        self._connect_locks: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._retired: list[BrokerConnection] = []
+        self._closed = False
+
+    async def request(self, address: Address, request: KafkaRequest, seconds: float) -> Any:
+        """Send a request, connecting if necessary, and return the response. Safe to cancel.
+
+        Raises:
+            KafkaUnavailable: The request could not be sent or its response was lost. It may or may
+                not have been applied.
+            ConfigurationError: The broker rejects this client or does not support the request.
+        """
+        deadline = asyncio.get_running_loop().time() + seconds
+        has_records = request.codec is PRODUCE
+        connection = self.get_nowait(address, has_records=has_records)
+        try:
+            if connection is None:
+                async with asyncio.timeout_at(deadline):
+                    connection = await self._acquire(address, has_records=has_records)
+            if connection.throttle_seconds > seconds:
+                raise self._throttled_error(address, connection)
+            return await connection.send(request, deadline)
+        except TimeoutError as error:
+            is_stuck = connection is not None and not connection.is_throttled
+            if connection and is_stuck and seconds >= self._config.request_timeout:
+                connection.abort()  # requests queued behind this one would time out too
+            raise KafkaUnavailable(
+                f"{self._name}: broker {_format_address(address)} does not answer "
+                f"{request.name} within "
+                f"{seconds:g} s",
+                sent=connection is not None,
+            ) from error
+        except BrokerConnectionLost as error:
+            raise KafkaUnavailable(
+                f"{self._name}: the connection to broker {_format_address(address)} was "
+                "lost before "
+                f"{request.name} was answered: {error}"
+            ) from error
+        except UnsupportedApiVersion as error:
+            raise ConfigurationError(
+                f"participant {self._name!r}: broker {_format_address(address)} does not "
+                "understand "
+                f"{error}: Kafka 3.0 or newer is needed, upgrade it"
+            ) from error
+
+    @property
+    def throttle_reason(self) -> str:
+        """Message about a broker that is throttling this client, or "" if none is."""
+        reasons = (
+            _throttle_message(address, connection)
+            for address, connections in self._open.items()
+            for connection in connections
+            if connection.is_throttled
+        )
+        return next(reasons, "")
+
+    async def versions(self, address: Address) -> Mapping[int, tuple[int, int]]:
+        """Return the broker's (min, max) version for each API key. Raises like `request`."""
+        try:
+            async with asyncio.timeout(self._config.request_timeout):
+                return (await self._acquire(address)).versions
+        except TimeoutError as error:
+            raise self._handshake_timeout_error(address) from error
+
+    async def close(self) -> None:
+        """Close the pool permanently. Pending requests fail with `KafkaUnavailable`."""
+        self._closed = True
+        for lock in list(self._connect_locks.values()):
+            async with lock:
+                pass  # the task that is connecting closes its own connection
+        connections = [*chain.from_iterable(self._open.values()), *self._retired]
+        closing = [connection.abort() for connection in connections]
+        self._open.clear()
+        self._retired.clear()
+        if closing:
+            await asyncio.wait(closing, timeout=_CLOSE_TIMEOUT)
+        await asyncio.sleep(0)  # let a handshake that just failed finish closing
+
+    def get_nowait(self, address: Address, *, has_records: bool = False) -> BrokerConnection | None:
+        """Return a connection to use now, or None if a new one should be opened first."""
+        best = self._least_loaded(address, has_records)
+        if best is None or self._should_reuse(address, best, has_records):
+            return best
+        is_connecting = self._connect_locks[address].locked() and not best.is_throttled
+        return best if is_connecting else None
+
+    async def _acquire(self, address: Address, *, has_records: bool = False) -> BrokerConnection:
+        available = self.get_nowait(address, has_records=has_records)
+        if available is not None:
+            return available
+        async with self._connect_locks[address]:
+            best = self._least_loaded(address, has_records)
+            if best is not None and self._should_reuse(address, best, has_records):
+                return best
+            return await self._connect(address)
+
+    def _least_loaded(self, address: Address, has_records: bool) -> BrokerConnection | None:
+        """Return the least loaded usable connection. Produce requests prefer throttled ones."""
+        connections = self._open[address]
+        while connections:
+            best = min(connections, key=_throttled_first if has_records else _throttled_last)
+            if best.is_usable:
+                return best
+            connections.remove(best)
+            best.retire()
+            self._retired = [
+                connection for connection in (*self._retired, best) if connection.is_connected
+            ]
+        return None
+
+    def _should_reuse(self, address: Address, best: BrokerConnection, has_records: bool) -> bool:
+        """Return whether to use `best` instead of opening another connection."""
+        count = len(self._open[address])
+        if best.is_throttled:
+            return has_records or count >= MAX_CONNECTIONS + MAX_THROTTLED_CONNECTIONS
+        return not best.in_flight or count >= MAX_CONNECTIONS
+
+    async def _connect(self, address: Address) -> BrokerConnection:
+        self._check_open()
+        connection = BrokerConnection(await self._handshake(address))
+        try:
+            self._check_open()
+        except KafkaUnavailable:
+            await asyncio.wait([connection.abort()], timeout=_CLOSE_TIMEOUT)
+            raise
+        self._open[address].append(connection)
+        return connection
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise KafkaUnavailable(f"{self._name} is closed", sent=False)
+
+    async def _handshake(self, address: Address) -> Any:
+        try:
+            return await aiokafka_compat.connect(*address, self._config.security)
+        except TimeoutError as error:
+            raise self._handshake_timeout_error(address) from error
+        except ssl.SSLCertVerificationError as error:
+            raise self._configuration_error(
+                address,
+                f"its certificate is not accepted: {error.verify_message}",
+                "set ssl_cafile to the CA that signed it, and use the certificate's host name in "
+                "bootstrap_servers and advertised.listeners",
+            ) from error
+        except ssl.SSLEOFError as error:
+            raise self._unreachable_error(address, error) from error
+        except ssl.SSLError as error:
+            problem = f"no TLS connection can be made: {error.reason or one_line(error)}"
+            fix = "set security_protocol to match the broker's listener"
+            raise self._configuration_error(address, problem, fix) from error
+        except socket.gaierror as error:
+            if error.errno == socket.EAI_AGAIN:
+                raise self._unreachable_error(address, error) from error
+            problem = f"the name {address[0]!r} is unknown"
+            fix = "correct bootstrap_servers, or the broker's advertised.listeners"
+            raise self._configuration_error(address, problem, fix) from error
+        except OSError as error:
+            raise self._unreachable_error(address, error) from error
+        except aiokafka_compat.KafkaError as error:
+            sasl_problem = _SASL_ERRORS.get(aiokafka_compat.code_of(error) or 0)
+            if sasl_problem is None:
+                raise self._unreachable_error(address, error) from error
+            fix = "correct security_protocol and the sasl_ options, or the broker's users"
+            raise self._configuration_error(address, sasl_problem, fix) from error
+        except (AssertionError, ValueError) as error:
+            # aiokafka raises these when the peer's side of a SASL exchange is invalid.
+            problem = f"its response is not valid Kafka protocol: {one_line(error)}"
+            fix = "correct bootstrap_servers and the sasl_ options"
+            raise self._configuration_error(address, problem, fix) from error
+
+    def _configuration_error(self, address: Address, problem: str, fix: str) -> ConfigurationError:
+        return ConfigurationError(
+            f"participant {self._name!r} at broker {_format_address(address)}: {problem}. "
+            f"Fix: {fix}"
+        )
+
+    def _unreachable_error(self, address: Address, error: BaseException) -> KafkaUnavailable:
+        return KafkaUnavailable(
+            f"participant {self._name!r} cannot reach broker {_format_address(address)}: "
+            f"{one_line(error) or type(error).__name__}",
+            sent=False,
+        )
+
+    def _handshake_timeout_error(self, address: Address) -> KafkaUnavailable:
+        return KafkaUnavailable(
+            f"participant {self._name!r}: no Kafka broker responds at {_format_address(address)}",
+            sent=False,
+        )
+
+    def _throttled_error(self, address: Address, connection: BrokerConnection) -> KafkaUnavailable:
+        return KafkaUnavailable(
+            f"{self._name}: {_throttle_message(address, connection)}", sent=False
+        )
+
+
+def _throttled_last(connection: BrokerConnection) -> tuple[bool, int]:
+    return connection.is_throttled, connection.in_flight
+
+
+def _throttled_first(connection: BrokerConnection) -> tuple[bool, int]:
+    return not connection.is_throttled, connection.in_flight
+
+
+def _throttle_message(address: Address, connection: BrokerConnection) -> str:
+    return (
+        f"broker {_format_address(address)} is throttling this client for "
+        f"{connection.throttle_seconds:.0f} "
+        "s because it has exceeded its quota: send less, or raise producer_byte_rate or "
+        "request_percentage with kafka-configs.sh"
+    )
+
+
+def _format_address(address: Address) -> str:
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

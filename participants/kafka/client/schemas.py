@@ -1,0 +1,233 @@
+"""Schemas, from Kafka's protocol guide, of the messages outside the hot path.
+
+Every broker from 3.0 on supports these versions.
+"""
+
+from __future__ import annotations
+
+from .schema_types import BOOLEAN, INT8, INT16, INT32, INT64, TEXT, FieldType, define_message
+
+_TOPIC_PARTITIONS = [{"name": TEXT, "partition_indexes": [INT32]}]
+
+
+def _by_topic(**partition_fields: FieldType) -> FieldType:
+    """Return the schema of an array of topics whose partitions have the given fields."""
+    partition = {"partition_index": INT32, **partition_fields}
+    return [{"name": TEXT, "partitions": [partition]}]
+
+
+LIST_TRANSACTIONS_KEY = 66
+"""Advertised from Kafka 3.0 on; up to version 2 from 4.1 on."""
+
+FIND_COORDINATOR = define_message(
+    10,
+    1,
+    {"key": TEXT, "key_type": INT8},
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "error_message": TEXT,
+        "coordinator_id": INT32,
+        "host": TEXT,
+        "port": INT32,
+    },
+    is_flexible=False,
+)
+METADATA = define_message(
+    3,
+    5,
+    {"topics": [TEXT], "allow_auto_topic_creation": BOOLEAN},
+    {
+        "throttle_time_ms": INT32,
+        "brokers": [{"node_id": INT32, "host": TEXT, "port": INT32, "rack": TEXT}],
+        "cluster_id": TEXT,
+        "controller_id": INT32,
+        "topics": [
+            {
+                "error_code": INT16,
+                "name": TEXT,
+                "is_internal": BOOLEAN,
+                "partitions": [
+                    {
+                        "error_code": INT16,
+                        "partition_index": INT32,
+                        "leader_id": INT32,
+                        "replica_nodes": [INT32],
+                        "isr_nodes": [INT32],
+                        "offline_replicas": [INT32],
+                    }
+                ],
+            }
+        ],
+    },
+    is_flexible=False,
+)
+LIST_OFFSETS = define_message(
+    2,
+    2,
+    {
+        "replica_id": INT32,
+        "isolation_level": INT8,
+        "topics": _by_topic(timestamp=INT64),
+    },
+    {
+        "throttle_time_ms": INT32,
+        "topics": _by_topic(error_code=INT16, timestamp=INT64, offset=INT64),
+    },
+    is_flexible=False,
+)
+ADD_OFFSETS_TO_TXN = define_message(
+    25,
+    0,
+    {"transactional_id": TEXT, "producer_id": INT64, "producer_epoch": INT16, "group_id": TEXT},
+    {"throttle_time_ms": INT32, "error_code": INT16},
+    is_flexible=False,
+)
+END_TXN_V5 = define_message(
+    26,
+    5,
+    {
+        "transactional_id": TEXT,
+        "producer_id": INT64,
+        "producer_epoch": INT16,
+        "committed": BOOLEAN,
+    },
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "producer_id": INT64,
+        "producer_epoch": INT16,
+    },
+)
+"""EndTxn v5, which returns the producer id and epoch for the next transaction.
+
+Use only if `transaction.version` is at least 2: below that it may wedge the id (KIP-890).
+"""
+DESCRIBE_TRANSACTIONS = define_message(
+    65,
+    0,
+    {"transactional_ids": [TEXT]},
+    {
+        "throttle_time_ms": INT32,
+        "transaction_states": [
+            {
+                "error_code": INT16,
+                "transactional_id": TEXT,
+                "transaction_state": TEXT,
+                "transaction_timeout_ms": INT32,
+                "transaction_start_time_ms": INT64,
+                "producer_id": INT64,
+                "producer_epoch": INT16,
+                "topics": [{"topic": TEXT, "partitions": [INT32]}],
+            }
+        ],
+    },
+)
+LIST_TRANSACTIONS = define_message(
+    LIST_TRANSACTIONS_KEY,
+    0,
+    {"state_filters": [TEXT], "producer_id_filters": [INT64]},
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "unknown_state_filters": [TEXT],
+        "transaction_states": [
+            {"transactional_id": TEXT, "producer_id": INT64, "transaction_state": TEXT}
+        ],
+    },
+)
+DESCRIBE_PRODUCERS = define_message(
+    61,
+    0,
+    {"topics": _TOPIC_PARTITIONS},
+    {
+        "throttle_time_ms": INT32,
+        "topics": _by_topic(
+            error_code=INT16,
+            error_message=TEXT,
+            active_producers=[
+                {
+                    "producer_id": INT64,
+                    "producer_epoch": INT32,
+                    "last_sequence": INT32,
+                    "last_timestamp": INT64,
+                    "coordinator_epoch": INT32,
+                    "current_transaction_start_offset": INT64,
+                }
+            ],
+        ),
+    },
+)
+TXN_OFFSET_COMMIT = define_message(
+    28,
+    3,
+    {
+        "transactional_id": TEXT,
+        "group_id": TEXT,
+        "producer_id": INT64,
+        "producer_epoch": INT16,
+        "generation_id": INT32,
+        "member_id": TEXT,
+        "group_instance_id": TEXT,
+        "topics": _by_topic(
+            committed_offset=INT64, committed_leader_epoch=INT32, committed_metadata=TEXT
+        ),
+    },
+    {"throttle_time_ms": INT32, "errors": _by_topic(error_code=INT16)},
+)
+DESCRIBE_CONFIGS = define_message(
+    32,
+    4,
+    {
+        "resources": [
+            {"resource_type": INT8, "resource_name": TEXT, "configuration_keys": [TEXT]},
+        ],
+        "include_synonyms": BOOLEAN,
+        "include_documentation": BOOLEAN,
+    },
+    {
+        "throttle_time_ms": INT32,
+        "results": [
+            {
+                "error_code": INT16,
+                "error_message": TEXT,
+                "resource_type": INT8,
+                "resource_name": TEXT,
+                "configs": [
+                    {
+                        "name": TEXT,
+                        "value": TEXT,
+                        "read_only": BOOLEAN,
+                        "config_source": INT8,
+                        "is_sensitive": BOOLEAN,
+                        "synonyms": [{"name": TEXT, "value": TEXT, "source": INT8}],
+                        "config_type": INT8,
+                        "documentation": TEXT,
+                    }
+                ],
+            }
+        ],
+    },
+)
+LIST_GROUPS = define_message(
+    16,
+    3,
+    {},
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "groups": [{"group_id": TEXT, "protocol_type": TEXT}],
+    },
+)
+OFFSET_FETCH = define_message(
+    9,
+    7,
+    {"group_id": TEXT, "topics": _TOPIC_PARTITIONS, "require_stable": BOOLEAN},
+    {
+        "throttle_time_ms": INT32,
+        "topics": _by_topic(
+            committed_offset=INT64, committed_leader_epoch=INT32, metadata=TEXT, error_code=INT16
+        ),
+        "error_code": INT16,
+    },
+)

@@ -1,0 +1,285 @@
+"""Consume records with exactly-once effects on the other participants.
+
+The group's offset is committed in the same transaction as the handler's work, so each record takes
+effect exactly once despite crashes and rebalances. This relies on two rules of KIP-447. An offset
+is committed with the generation in which the partition was assigned, which fences a member that has
+since lost it. And a partition's new owner waits until no open transaction can still change its
+offset.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import Any, NoReturn
+
+from aiokafka import (  # type: ignore[import-untyped]
+    AIOKafkaConsumer,
+    ConsumerRebalanceListener,
+    TopicPartition,
+)
+from aiokafka.structs import ConsumerRecord  # type: ignore[import-untyped]
+
+from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    OutcomeUnknown,
+    TransactionError,
+    did_you_mean,
+    one_line,
+)
+from syncpoint.coordinator.runtime.keepalive import MAX_IDLE_SECONDS
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
+from syncpoint.coordinator.transaction.decorator import backoff_delay, is_retryable
+
+from .client.pool import KafkaUnavailable
+from .group_offsets import fetch_stable_offsets
+from .participant import Kafka
+from .producer.errors import GroupMembershipLost
+from .producer.offsets import GroupMembership
+
+logger = logging.getLogger("syncpoint.consumer")
+
+POLL_TIMEOUT = 0.5
+MAX_POLL_RECORDS = 100
+
+RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
+
+
+class Consumer:
+    """Runs a handler for every record of some topics, each in its own transaction.
+
+    Args:
+        coordinator: The coordinator that runs the transactions.
+        events: A Kafka participant of `coordinator`, in mode `prepared` or `last_resource`. Records
+            are read from its brokers.
+        topics: The topic or topics to consume.
+        group: The consumer group. Any number of processes may join it.
+        timeout: Timeout of each transaction in seconds. Defaults to the coordinator's setting.
+        start: Where a group without a committed offset starts: `earliest` or `latest`.
+        **options: Further options for `AIOKafkaConsumer`.
+
+    Raises:
+        ConfigurationError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        events: Kafka,
+        topics: str | Iterable[str],
+        group: str,
+        *,
+        timeout: float | None = None,
+        start: str = "earliest",
+        **options: Any,
+    ) -> None:
+        if events not in coordinator.participants:
+            raise ConfigurationError(
+                f"{events.name} is not a participant of this coordinator: name it in "
+                "Coordinator(participants=[...])"
+            )
+        if events.outbox is not None:
+            raise ConfigurationError(
+                f"participant {events.name!r} is in mode outbox, which cannot commit offsets: "
+                "consume with mode prepared or last_resource"
+            )
+        if not isinstance(group, str) or not group:
+            raise ConfigurationError(f"group must be the name of a consumer group, not {group!r}")
+        if start not in ("earliest", "latest"):
+            raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
+        self._coordinator = coordinator
+        self._kafka = events
+        self._topics = _validate_topics(topics)
+        self._group = group
+        self._timeout = timeout
+        self._options = {
+            **events.location.client_options,
+            "group_id": group,
+            "auto_offset_reset": start,
+            "enable_auto_commit": False,
+            "isolation_level": "read_committed",
+        }
+        self._options |= _validate_options(options, self._options)
+        self._options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
+        self._is_running = False
+        self._membership: GroupMembership | None = None
+        self._next_offsets: dict[TopicPartition, int | None] = {}
+        """First unprocessed offset of each assigned partition, or None if it must be fetched."""
+
+    async def run(self, handle: RecordHandler) -> NoReturn:
+        """Handle records until cancelled or until `handle` raises.
+
+        The records of a partition are handled one at a time, in order. After a transient abort the
+        record is retried with backoff. Any other exception from `handle` rolls back its work and
+        propagates unchanged, and the next run starts with that record. `handle` must therefore deal
+        with records that can never be processed.
+
+        Args:
+            handle: Coroutine function that takes a `ConsumerRecord`. It runs inside the
+                transaction, so its work on participants commits together with the offset.
+
+        Raises:
+            TransactionError: The coordinator is closed.
+            ConfigurationError: This consumer is already running.
+        """
+        self._coordinator.engine()
+        if self._is_running:
+            raise ConfigurationError(
+                f"this consumer of group {self._group} is already running: create one for each "
+                "member"
+            )
+        self._is_running = True
+        try:
+            await self._run(handle)
+        finally:
+            self._is_running = False
+
+    async def _run(self, handle: RecordHandler) -> NoReturn:
+        consumer = AIOKafkaConsumer(**self._options)
+        await consumer.start()
+        try:
+            consumer.subscribe(self._topics, listener=_RebalanceListener(self, consumer))
+            while True:
+                batches = await consumer.getmany(
+                    timeout_ms=int(POLL_TIMEOUT * 1000), max_records=MAX_POLL_RECORDS
+                )
+                membership = self._membership
+                for partition, records in batches.items():
+                    await self._handle_all(handle, membership, partition, records)
+        finally:
+            await consumer.stop()
+
+    def assigned(self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]) -> None:
+        """Record a new partition assignment. Called on a rebalance.
+
+        Args:
+            consumer: The underlying aiokafka consumer.
+            partitions: All partitions now assigned to this member.
+        """
+        self._membership = GroupMembership.from_argument(consumer)
+        self._next_offsets = dict.fromkeys(partitions)
+
+    def revoked(self) -> None:
+        """Clear the partition assignment. Called on a rebalance."""
+        self._membership, self._next_offsets = None, {}
+
+    async def _handle_all(
+        self,
+        handle: RecordHandler,
+        membership: GroupMembership | None,
+        partition: TopicPartition,
+        records: Iterable[ConsumerRecord],
+    ) -> None:
+        """Handle records in order while the partition stays assigned to this member."""
+        for record in records:
+            while membership is not None:
+                next_offset = await self._next_offset(partition, membership)
+                if next_offset is None or record.offset < next_offset:
+                    break  # reassigned, or already processed
+                await self._handle_one(handle, membership, partition, record)
+
+    async def _next_offset(
+        self, partition: TopicPartition, membership: GroupMembership
+    ) -> int | None:
+        """Return the first unprocessed offset once stable, or None if the partition is lost."""
+        failures = 0
+        while membership is self._membership and partition in self._next_offsets:
+            known = self._next_offsets[partition]
+            if known is not None:
+                return known
+            try:
+                cluster = await self._kafka.cluster()
+                stable = await fetch_stable_offsets(cluster, self._group, [partition])
+            except KafkaUnavailable as error:
+                failures += 1
+                await self._back_off(partition, failures, error)
+            else:
+                if membership is self._membership:
+                    self._next_offsets[partition] = stable[partition]
+        return None
+
+    async def _handle_one(
+        self,
+        handle: RecordHandler,
+        membership: GroupMembership,
+        partition: TopicPartition,
+        record: ConsumerRecord,
+    ) -> None:
+        """Handle one record, retrying until it commits or the partition is lost."""
+        failures = 0
+        while membership is self._membership:
+            try:
+                async with self._coordinator.transaction(timeout=self._timeout):
+                    handling: object = handle(record)
+                    if not inspect.isawaitable(handling):
+                        raise ConfigurationError(
+                            f"the record handler {handle!r} is not a coroutine function: write "
+                            "`async def`"
+                        )
+                    await handling
+                    await self._kafka.send_offsets({partition: record.offset + 1}, membership)
+            except GroupMembershipLost as error:
+                failures += 1  # wait until the consumer notices that it lost the partition
+                await self._back_off(partition, failures, error)
+            except OutcomeUnknown:
+                self._next_offsets[partition] = None  # the stable offset will reveal the outcome
+                return
+            except Exception as error:
+                if not is_retryable(error):
+                    raise
+                failures += 1
+                await self._back_off(partition, failures, error)
+            else:
+                self._next_offsets[partition] = record.offset + 1
+                return
+
+    async def _back_off(
+        self, partition: TopicPartition, failures: int, error: TransactionError | Exception
+    ) -> None:
+        reason = (
+            one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
+        )
+        partition_name = f"{partition.topic}/{partition.partition}"
+        fields = {"group": self._group, "partition": partition_name, "reason": reason}
+        level = retry_level(failures)
+        message = "group %s is retrying %s: %s"
+        log_event(logger, level, "consumer-retries", message, *fields.values(), **fields)
+        await asyncio.sleep(backoff_delay(failures))
+
+
+def _validate_topics(topics: object) -> list[str]:
+    names = [topics] if isinstance(topics, str) else topics
+    names = list(names) if isinstance(names, Iterable) else []
+    if not names or not all(isinstance(name, str) and name for name in names):
+        raise ConfigurationError(f"topics is {topics!r:.120}: give the names of one topic or more")
+    return names
+
+
+def _validate_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
+    known = set(inspect.signature(AIOKafkaConsumer).parameters) - {"topics", "loop"}
+    for name in given:
+        if name in reserved:
+            raise ConfigurationError(
+                f"{name} is set by the Consumer itself, from its own arguments and those of its "
+                "participant"
+            )
+        if name not in known:
+            raise ConfigurationError(
+                f"{name} is not an option of AIOKafkaConsumer: {did_you_mean(name, known)}"
+            )
+    return given
+
+
+class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
+    def __init__(self, consumer: Consumer, client: AIOKafkaConsumer) -> None:
+        self._consumer = consumer
+        self._client = client
+
+    async def on_partitions_revoked(self, revoked: Any) -> None:
+        self._consumer.revoked()
+
+    async def on_partitions_assigned(self, assigned: Any) -> None:
+        self._consumer.assigned(self._client, assigned)

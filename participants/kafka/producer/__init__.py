@@ -1,0 +1,1 @@
+"""Transactional producer that sends the records and offsets of one branch."""

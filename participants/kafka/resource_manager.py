@@ -1,0 +1,284 @@
+"""State of a Kafka participant while its coordinator is open: the cluster and open branches.
+
+All of it belongs to one event loop, to which the threads of synchronous transactions submit work.
+
+Check, when a participant opens, that the brokers support its mode.
+
+The supported API versions reveal the broker version. InitProducerId reveals whether a timeout is
+allowed: it returns error 50 above `transaction.max.timeout.ms` (KIP-98). A mode is never silently
+downgraded, and each error names the fix.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Set
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.model import Branch, BranchId, LogId, Xid
+from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.runtime import fork
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
+from .client.requests import KafkaErrorCode
+from .client.schemas import LIST_TRANSACTIONS_KEY
+from .config import KafkaMode
+from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
+from .producer.records import ProducerOptions
+from .twophase.branch import KafkaBranch
+from .twophase.completion import KafkaBranchCompleter
+from .twophase.responses import marked_timeout
+from .twophase.transactional_ids import TransactionalIdPool
+
+if TYPE_CHECKING:
+    from .participant import Kafka
+
+NO_TIMEOUT_MS = 2**31 - 1
+"""Brokers from 4.1 on never abort a transaction with exactly this timeout."""
+
+DEFAULT_MAX_TIMEOUT_MS = 900_000
+"""Kafka's default `transaction.max.timeout.ms`."""
+
+PROBE_TIMEOUT = 20.0
+"""Seconds. A cluster's first InitProducerId waits for `__transaction_state` to be created."""
+
+LAST_RESOURCE_TIMEOUTS_MS = (NO_TIMEOUT_MS, 3_600_000, DEFAULT_MAX_TIMEOUT_MS, 60_000, 10_000)
+
+_OTHER_MODES = "mode='last_resource', or mode='outbox', which need no such setting"
+
+
+def probe_id(log: LogId) -> str:
+    """Return the transactional id used to probe the brokers. It never has a transaction."""
+    return f"{Xid.prefix(log)}probe"
+
+
+async def probe_max_timeout(name: str, cluster: KafkaCluster, mode: KafkaMode, log: LogId) -> int:
+    """Return the longest transaction timeout, in milliseconds, that brokers allow for `mode`.
+
+    Raises `ConfigurationError`, with the fix, if the brokers cannot support the mode.
+    """
+    api_versions = await cluster.api_versions()
+    _, max_version = api_versions.get(LIST_TRANSACTIONS_KEY, (0, -1))
+    if max_version < 0:
+        raise ConfigurationError(
+            f"participant {name!r}: a broker is older than Kafka 3.0 and cannot report the "
+            "outcome of a transaction. Fix: upgrade it to 4.1 or newer"
+        )
+    if mode is KafkaMode.PREPARED and max_version < 2:
+        raise ConfigurationError(
+            f"participant {name!r}: a broker is older than Kafka 4.1 and would abort a prepared "
+            f"branch by itself. Fix: upgrade it, or use {_OTHER_MODES}"
+        )
+    candidates = (NO_TIMEOUT_MS,) if mode is KafkaMode.PREPARED else LAST_RESOURCE_TIMEOUTS_MS
+    for timeout_ms in candidates:
+        if await _accepts_timeout(name, cluster, probe_id(log), timeout_ms):
+            return timeout_ms
+    if mode is KafkaMode.PREPARED:
+        raise ConfigurationError(
+            f"participant {name!r}: the brokers do not let a prepared branch wait for its "
+            f"decision. Fix: set transaction.max.timeout.ms={NO_TIMEOUT_MS} in the "
+            "server.properties "
+            f"of every broker and restart it, or use {_OTHER_MODES}"
+        )
+    raise ConfigurationError(
+        f"participant {name!r}: the brokers do not allow a transaction timeout of even "
+        f"{candidates[-1] // 1000} s. Fix: raise transaction.max.timeout.ms; the default is "
+        f"{DEFAULT_MAX_TIMEOUT_MS}"
+    )
+
+
+async def _accepts_timeout(name: str, cluster: KafkaCluster, probe: str, timeout_ms: int) -> bool:
+    try:
+        await cluster.init_producer_id(probe, timeout_ms, PROBE_TIMEOUT)
+    except RequestRefused as error:
+        if error.code == KafkaErrorCode.INVALID_TRANSACTION_TIMEOUT:
+            return False
+        raise ConfigurationError(
+            f"participant {name!r}: {error}. Fix: grant the missing ACLs"
+        ) from error
+    return True
+
+
+RECENT_SECONDS = 60.0
+MAX_RECENT_BRANCHES = 10_000
+CLOSE_TIMEOUT = 2.0
+
+DECISION_GRACE_SECONDS = 30.0
+"""Time after the transaction's deadline during which a last resource may still be resolved."""
+
+
+class _KafkaEnlistment:
+    """A transaction's branch here. `lock` lets one task open it while the others wait."""
+
+    __slots__ = ("branch", "lock")
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.branch: BranchId | None = None
+
+
+class KafkaResourceManager:
+    """The resources that a `Kafka` participant holds between `open` and `close`.
+
+    No connection is made before `connect`.
+    """
+
+    def __init__(
+        self,
+        participant: Kafka,
+        binding: ParticipantBinding,
+        cluster: KafkaCluster,
+        options: ProducerOptions,
+    ) -> None:
+        self.binding = binding
+        self.loop = asyncio.get_running_loop()
+        self.process = fork.number
+        self.cluster = cluster
+        self.id_pool = TransactionalIdPool(participant.name, cluster, binding)
+        self.completer = KafkaBranchCompleter(participant.name, cluster, self.id_pool)
+        self.open_branches: dict[BranchId, KafkaBranch] = {}
+        self._participant = participant
+        self._max_timeout_ms: int | None = None
+        self._connect_lock = asyncio.Lock()
+        self._options = options
+        # Keyed by the object, because reading a transaction's id forces its commit to be logged. An
+        # entry lives as long as its transaction, so a finished branch is never followed by a
+        # second.
+        self._enlistments: WeakKeyDictionary[GlobalTransaction, _KafkaEnlistment] = (
+            WeakKeyDictionary()
+        )
+        self._prepared_at: dict[BranchId, float] = {}
+        self._unlisted: Set[BranchId] = frozenset()
+
+    async def connect(self) -> None:
+        """Connect to the brokers and check that they support the mode. Runs once.
+
+        Raises `KafkaUnavailable` while they are unreachable, or `ConfigurationError` with the fix.
+        """
+        if self._max_timeout_ms is not None:
+            return
+        async with self._connect_lock:
+            if self._max_timeout_ms is None:
+                name, mode = self._participant.name, self._participant.mode
+                await self.cluster.open()
+                self._max_timeout_ms = await probe_max_timeout(
+                    name, self.cluster, mode, self.binding.log
+                )
+
+    async def get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
+        """Return the transaction's producer, shared by all its tasks, enlisting on first use.
+
+        Raises `TransactionError` once the commit has started.
+        """
+        enlistment = self._enlistments.get(transaction)
+        branch = None if enlistment is None else enlistment.branch
+        open_branch = self.open_branches.get(branch or await self._enlist_once(transaction))
+        if open_branch is None or transaction.is_over:
+            raise TransactionError(f"{self._participant.name}: {SEND_AFTER_COMMIT}")
+        return open_branch.producer
+
+    async def _enlist_once(self, transaction: GlobalTransaction) -> BranchId:
+        """Return the transaction's branch id. The first task to get here opens the branch."""
+        name = self._participant.name
+        if transaction.log_id != self.binding.log:
+            raise ConfigurationError(
+                f"{name} was opened by another coordinator than the one whose transaction runs "
+                "here: one coordinator must have both"
+            )
+        enlistment = self._enlistments.setdefault(transaction, _KafkaEnlistment())
+        async with enlistment.lock:
+            if enlistment.branch is None:
+                # No admission control (`GlobalTransaction.admit`): connections are shared.
+                enlistment.branch = await self._begin(transaction)
+            return enlistment.branch
+
+    async def _begin(self, transaction: GlobalTransaction) -> BranchId:
+        name, is_last_resource = (
+            self._participant.name,
+            self._participant.mode is not KafkaMode.PREPARED,
+        )
+        xid = await transaction.enlist(self._participant, last_resource=is_last_resource)
+        if transaction.is_over:
+            raise TransactionError(f"{name}: the transaction of {xid} is over")
+        timeout_ms = pooled_timeout_ms = NO_TIMEOUT_MS
+        if is_last_resource:
+            seconds = max(transaction.deadline - self.loop.time(), 0.0) + DECISION_GRACE_SECONDS
+            assert self._max_timeout_ms is not None
+            timeout_ms = marked_timeout(int(seconds * 1000), self._max_timeout_ms)
+            # An id's timeout is fixed, so round up to let a few ids serve all transactions.
+            pooled_timeout_ms = marked_timeout(
+                1000 << int(seconds).bit_length(), self._max_timeout_ms
+            )
+
+        async def take_id(seconds: float) -> tuple[str, ProducerIdAndEpoch] | None:
+            last_resource_transaction = transaction if is_last_resource else None
+            pooled = await self.id_pool.acquire(
+                xid, pooled_timeout_ms, seconds, last_resource_transaction
+            )
+            return None if pooled is None else (pooled.transactional_id, pooled.producer)
+
+        deadline = transaction.waits_end
+        producer = BranchProducer(self.cluster, xid, timeout_ms, self._options, deadline, take_id)
+        self.open_branches[xid.branch] = KafkaBranch(name, xid, producer)
+        return xid.branch
+
+    # Completion.
+
+    def mark_prepared(self, open_branch: KafkaBranch) -> None:
+        """Record that a branch voted PREPARED. The completer handles it from now on."""
+        self.drop(open_branch)
+        self._prepared_at[open_branch.xid.branch] = self.loop.time()
+        if len(self._prepared_at) > MAX_RECENT_BRANCHES:
+            del self._prepared_at[next(iter(self._prepared_at))]
+
+    def is_recent(self, branch: BranchId) -> bool:
+        """Return whether the branch voted here too recently for retention to delete records."""
+        prepared_at = self._prepared_at.get(branch)
+        return prepared_at is not None and self.loop.time() - prepared_at < RECENT_SECONDS
+
+    def drop(self, open_branch: KafkaBranch) -> None:
+        """Stop tracking an open branch."""
+        self.open_branches.pop(open_branch.xid.branch, None)
+
+    def mark_finished(self, branch: Branch) -> None:
+        """Release the resources of a branch that finished at the brokers as decided."""
+        self._prepared_at.pop(branch.id, None)
+        self.id_pool.release(branch.id)
+        self.cluster.evict_coordinator(str(branch.xid))
+
+    def release_unlisted(self, voted: Set[BranchId]) -> None:
+        """Handle branches that voted here but that the brokers no longer list as open.
+
+        One missing from two consecutive listings was finished by another process: release its id.
+        """
+        for branch in voted & self._unlisted:
+            self.id_pool.release(branch)
+        self._unlisted = voted
+
+    async def abandon(self, open_branch: KafkaBranch) -> None:
+        """Stop sending for a branch. The caller holds its lock or is closing the participant."""
+        self.drop(open_branch)
+        await open_branch.producer.abandon()
+        if not open_branch.producer.may_be_open:
+            self.id_pool.release(open_branch.xid.branch, is_unused=True)
+
+    async def close(self) -> None:
+        """Roll back the branches that have not voted, on a best-effort basis, and disconnect."""
+        open_branches = list(self.open_branches.values())
+        for open_branch in open_branches:
+            await self.abandon(open_branch)
+        name = self._participant.name
+        rollbacks = [
+            asyncio.ensure_future(self.completer.rollback(open_branch.branch(name)))
+            for open_branch in open_branches
+            if open_branch.producer.may_be_open
+        ]
+        if rollbacks:
+            await asyncio.wait(rollbacks, timeout=CLOSE_TIMEOUT)
+            for rollback in rollbacks:
+                rollback.cancel()
+            await asyncio.gather(*rollbacks, return_exceptions=True)
+        await self.cluster.close()

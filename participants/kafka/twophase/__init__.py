@@ -1,0 +1,1 @@
+"""Two-phase commit on Kafka transactions: votes, completion and transactional ids."""

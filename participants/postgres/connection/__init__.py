@@ -1,0 +1,1 @@
+"""Connections to a PostgreSQL server: creation, I/O, pooling and session reset."""

@@ -1,0 +1,316 @@
+"""Event-loop I/O for one session's socket, which stays registered between exchanges.
+
+psycopg registers and removes the socket and a timer for every response, which costs more CPU time
+than the exchange itself (docs/performance.md). Here the socket stays registered while only the loop
+uses the session, and all sessions of a loop share one timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from typing import Any, TypeVar
+
+import psycopg
+from psycopg.abc import PQGen
+from psycopg.pq import ConnStatus, ExecStatus
+from psycopg.pq.abc import PGconn, PGresult
+
+from syncpoint.coordinator.runtime.timers import DeadlineTimer, get_deadline_timer
+
+from .exchanges import READ, WRITE, ExchangeTimeout, deliver_notifications, flush_and_fetch
+
+_T = TypeVar("_T")
+_EMPTY_CONTEXT = Context()
+MAX_BUSY_SECONDS = 0.05
+"""Maximum time for which already buffered responses may monopolize the event loop."""
+
+
+ExchangeCallback = Callable[[Any, BaseException | None], None]
+"""Callback that receives an exchange's result or its exception."""
+
+
+class SocketChannel:
+    """Runner of one session's exchanges, one at a time, bound to the loop of the first.
+
+    Call `detach` before other code, such as a thread, polls or closes the socket. Each exchange
+    runs in its caller's `contextvars` context, which is not retained afterwards.
+    """
+
+    __slots__ = (
+        "_context",
+        "_done",
+        "_exchange",
+        "_is_attached",
+        "_loop",
+        "_socket",
+        "_timer",
+        "_waiters",
+        "pgconn",
+    )
+
+    def __init__(self, pgconn: PGconn) -> None:
+        self.pgconn = pgconn
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_attached = False
+        self._socket = -1
+        self._exchange: PQGen[Any] | list[PGresult] | None = None
+        """A psycopg generator, or the results received so far for a plain query."""
+        self._done: ExchangeCallback | None = None
+        self._context = _EMPTY_CONTEXT
+        self._timer: DeadlineTimer | None = None
+        self._waiters: list[asyncio.Future[None]] = []
+
+    async def run(self, exchange: PQGen[_T], seconds: float | None = None) -> _T:
+        """Run a new or partly run exchange to completion, for at most `seconds`.
+
+        Raises the exchange's own errors, or `ExchangeTimeout`. After a timeout or cancellation the
+        exchange can be resumed by another call. Concurrent calls are queued, because several tasks
+        may write to one COPY.
+        """
+        loop = asyncio.get_running_loop()
+        while self._exchange is not None:
+            waiter = loop.create_future()
+            self._waiters.append(waiter)
+            await waiter
+        future: asyncio.Future[_T] = loop.create_future()
+
+        def done(value: Any, error: BaseException | None) -> None:
+            if future.done():
+                return
+            if error is None:
+                future.set_result(value)
+            else:
+                future.set_exception(error)
+
+        try:
+            self._begin(loop, exchange, done, seconds)
+        except StopIteration as stop:
+            await _yield_if_due()
+            result: _T = stop.value
+            return result
+        try:
+            return await future
+        finally:
+            if self._done is done:
+                self._clear_exchange()
+
+    def send(
+        self,
+        statement: bytes,
+        done: ExchangeCallback,
+        seconds: float,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        """Send a plain query, and call `done` with its results or after `seconds`.
+
+        `done` is called exactly once, and never from within this call. No other exchange may run
+        until then. `loop` is the running loop, by default the channel's own.
+        """
+        loop = loop or self._loop or asyncio.get_running_loop()
+        try:
+            self.pgconn.send_query(statement)
+            if self.pgconn.flush():  # the socket buffer is full
+                self._begin(loop, flush_and_fetch(self.pgconn), done, seconds)
+            else:
+                self._await_response(loop, [], done, seconds)
+        except Exception as error:
+            loop.call_soon(done, None, error)
+
+    def send_after(
+        self,
+        first: tuple[bytes, ...],
+        statement: bytes,
+        done: ExchangeCallback,
+        seconds: float,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        """Like `send`, but pipeline the statements `first` ahead of `statement`.
+
+        All reach the same backend even if one ends a transaction, because a pooler keeps the
+        backend until the server is ready for a new query.
+        """
+        loop = loop or self._loop or asyncio.get_running_loop()
+        try:
+            self._begin(loop, _run_pipeline(self.pgconn, *first, statement), done, seconds)
+        except Exception as error:
+            loop.call_soon(done, None, error)
+
+    def detach(self) -> None:
+        """Unregister the socket until the next exchange, and fail a pending one. Idempotent."""
+        loop, context, done = self._loop, self._context, self._clear_exchange()
+        if loop is None or loop.is_closed():
+            return
+        if self._is_attached:
+            self._is_attached = False
+            loop.remove_reader(self._socket)
+            loop.remove_writer(self._socket)
+        if done is not None:
+            error = psycopg.OperationalError("the connection was abandoned")
+            loop.call_soon(done, None, error, context=context)
+
+    def _on_timeout(self) -> None:
+        """Fail the current exchange with `ExchangeTimeout`."""
+        context, done = self._context, self._clear_exchange()
+        if done is not None:
+            context.run(done, None, ExchangeTimeout("no answer in time"))
+
+    def _begin(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        exchange: PQGen[Any],
+        done: ExchangeCallback,
+        seconds: float | None,
+    ) -> None:
+        """Advance the exchange until it must wait, writing directly while the socket allows.
+
+        Raises `StopIteration`, without calling `done`, if the exchange never waits.
+        """
+        events: int = next(exchange)
+        while events != READ and _is_writable(self.pgconn.socket):
+            events = exchange.send(WRITE)
+        self._await_response(loop, exchange, done, seconds)
+        if events != READ:
+            Context().run(loop.add_writer, self._socket, self._on_writable)
+
+    def _await_response(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        exchange: PQGen[Any] | list[PGresult],
+        done: ExchangeCallback,
+        seconds: float | None,
+    ) -> None:
+        """Register the exchange to be resumed when the server responds."""
+        timer = self._timer
+        if timer is None or loop is not self._loop or not self._is_attached:
+            timer = self._attach(loop)
+        self._exchange, self._done, self._context = exchange, done, copy_context()
+        if seconds is not None:
+            timer.set(self, loop.time() + seconds, self._on_timeout)
+
+    def _clear_exchange(self) -> ExchangeCallback | None:
+        """Clear the current exchange, wake queued callers and return its callback."""
+        if self._exchange is not None and self._timer is not None:
+            self._timer.clear(self)
+        done, self._done, self._exchange = self._done, None, None
+        self._context = _EMPTY_CONTEXT
+        while self._waiters:
+            waiter = self._waiters.pop(0)
+            if not waiter.done():
+                waiter.set_result(None)
+        return done
+
+    def _attach(self, running: asyncio.AbstractEventLoop) -> DeadlineTimer:
+        """Register the socket with the loop and return the loop's shared timer."""
+        if self._timer is None:
+            self._loop, self._timer = running, get_deadline_timer(running)
+        if self._loop is not running:
+            raise psycopg.InterfaceError("the connection belongs to another event loop")
+        self._socket = self.pgconn.socket
+        try:
+            Context().run(running.add_reader, self._socket, self._on_readable)
+        except OSError as error:
+            raise psycopg.OperationalError("connection socket closed") from error
+        self._is_attached = True
+        return self._timer
+
+    def _on_readable(self) -> None:
+        exchange = self._exchange
+        if exchange is None:
+            # An unsolicited notice or a disconnect; the next exchange handles it.
+            self.detach()
+        elif isinstance(exchange, list):
+            self._context.run(self._read_results, exchange)
+        else:
+            self._context.run(self._resume, exchange, READ)
+
+    def _on_writable(self) -> None:
+        """Continue a large statement, COPY or pipeline that filled the socket buffer."""
+        assert self._loop is not None
+        self._loop.remove_writer(self._socket)
+        if self._exchange is not None and not isinstance(self._exchange, list):
+            self._context.run(self._resume, self._exchange, WRITE)
+
+    def _read_results(self, results: list[PGresult]) -> None:
+        """Read the results of a plain query. This common case is cheaper without psycopg."""
+        pgconn, failure = self.pgconn, None
+        try:
+            pgconn.consume_input()
+            while not pgconn.is_busy():
+                result = pgconn.get_result()
+                if result is None:
+                    break
+                results.append(result)
+            else:
+                self._rearm_reader()
+                return
+            deliver_notifications(pgconn)
+        except psycopg.Error as error:
+            failure = error
+        done = self._clear_exchange()
+        if done is not None:
+            done(results, failure)
+
+    def _resume(self, exchange: PQGen[Any], ready: Any) -> None:
+        try:
+            events = exchange.send(ready)
+        except BaseException as stop:
+            done = self._clear_exchange()
+            if done is None:
+                return
+            if isinstance(stop, StopIteration):
+                done(stop.value, None)
+            else:
+                done(None, stop)
+        else:
+            assert self._loop is not None
+            if events != READ:
+                Context().run(self._loop.add_writer, self._socket, self._on_writable)
+            else:
+                self._rearm_reader()
+
+    def _rearm_reader(self) -> None:
+        """Register the reader again: uvloop reports a socket reset by the peer only once."""
+        if self._loop is not None and not isinstance(self._loop, asyncio.SelectorEventLoop):
+            self._loop.remove_reader(self._socket)
+            Context().run(self._loop.add_reader, self._socket, self._on_readable)
+
+
+def _run_pipeline(pgconn: PGconn, *statements: bytes) -> PQGen[list[PGresult]]:
+    """Pipeline the statements; in one query string they would share a transaction."""
+    pgconn.enter_pipeline_mode()
+    for statement in statements:
+        pgconn.send_query_params(statement, None)
+    pgconn.pipeline_sync()
+    results: list[PGresult] = []
+    while pgconn.status == ConnStatus.OK:
+        yield READ
+        pgconn.consume_input()
+        while not pgconn.is_busy() and pgconn.status == ConnStatus.OK:
+            result = pgconn.get_result()
+            if result is not None and result.status == ExecStatus.PIPELINE_SYNC:
+                pgconn.exit_pipeline_mode()
+                return results
+            if result is not None:
+                results.append(result)
+    return results
+
+
+_last_yield = 0.0
+
+
+def _is_writable(socket: int) -> bool:
+    poll = select.poll()
+    poll.register(socket, select.POLLOUT)
+    return bool(poll.poll(0))
+
+
+async def _yield_if_due() -> None:
+    """Yield to the loop periodically; a stream of buffered responses never suspends."""
+    global _last_yield
+    now = asyncio.get_running_loop().time()
+    if now - _last_yield >= MAX_BUSY_SECONDS:
+        _last_yield = now
+        await asyncio.sleep(0)

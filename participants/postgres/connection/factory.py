@@ -1,0 +1,224 @@
+"""Create a participant's connections from a connection string or a SQLAlchemy engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, Protocol
+
+import psycopg
+from psycopg import AsyncConnection, BaseConnection, Connection
+from psycopg.pq import TransactionStatus
+
+from syncpoint.coordinator.engine.participants import redacted_repr
+from syncpoint.coordinator.errors import ConfigurationError, one_line
+
+from ..managed.base import is_transient
+from ..managed.external import is_sqlalchemy_object
+from ..twophase.responses import DatabaseUnavailable
+from .dsn import PostgresDSN
+from .server_connection import Configure, ServerConnection
+from .setup_recording import start_recording
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from ..orm.unenlisted_sessions import EngineWatcher
+
+
+class ConnectionFactory(Protocol):
+    """Factory of a participant's server connections."""
+
+    dsn: PostgresDSN
+    engine: Engine | AsyncEngine | None
+    watcher: EngineWatcher | None
+    """Detector of unenlisted writes on the engine; None without an engine."""
+
+    async def connect(self) -> ServerConnection:
+        """Open an autocommit connection outside any pool, and identify its server.
+
+        Raises only `ConfigurationError` and the errors of `ServerConnection.open`.
+        """
+
+    async def connect_raw(self) -> BaseConnection[Any]:
+        """Open a psycopg connection with the user's setup applied, and send nothing else."""
+
+
+class UrlConnectionFactory:
+    """Factory for a libpq connection string; `configure` is awaited on each new connection."""
+
+    def __init__(self, name: str, url: str, configure: Configure | None) -> None:
+        self.dsn = PostgresDSN(name, url)
+        self.engine: Engine | AsyncEngine | None = None
+        self.watcher: EngineWatcher | None = None
+        self._name = name
+        self._configure = configure
+        if configure is not None and not callable(configure):
+            raise self._configure_error(f"is {redacted_repr(configure)}")
+
+    async def connect(self) -> ServerConnection:
+        set_up = None if self._configure is None else self._run_configure
+        return await ServerConnection.open(self.dsn.conninfo, set_up)
+
+    async def connect_raw(self) -> BaseConnection[Any]:
+        raw = await AsyncConnection.connect(self.dsn.conninfo, autocommit=True)
+        try:
+            await self._run_configure(raw)
+        except BaseException:
+            raw.pgconn.finish()
+            raise
+        return raw
+
+    async def _run_configure(self, raw: AsyncConnection[Any]) -> None:
+        """Run the user's `configure`, reporting its non-transient errors as misconfiguration."""
+        if self._configure is None:
+            return
+        try:
+            result: object = self._configure(raw)
+            if isawaitable(result):
+                await result
+        except Exception as error:
+            if isinstance(error, psycopg.Error) and is_transient(error):
+                raise
+            message = self.dsn.redact(one_line(error))
+            raise self._configure_error(f"raised {type(error).__name__}: {message}") from error
+        if not isawaitable(result):
+            raise self._configure_error("is a plain function")
+
+    def _configure_error(self, problem: str) -> ConfigurationError:
+        return ConfigurationError(
+            f"participant {self._name!r}: its configure {problem}. Fix: give an `async "
+            "def` function "
+            "that sets up the psycopg.AsyncConnection that it is called with"
+        )
+
+
+class EngineConnectionFactory:
+    """Factory for a SQLAlchemy engine that uses psycopg.
+
+    It uses a copy of the engine's pool, with the same creator, arguments and events. Waiting in the
+    engine's own pool could deadlock with users who hold its connections.
+    """
+
+    def __init__(self, name: str, engine: Engine | AsyncEngine) -> None:
+        from sqlalchemy import event
+        from sqlalchemy.ext.asyncio import AsyncEngine
+
+        from ..orm.unenlisted_sessions import EngineWatcher
+
+        self.engine: Engine | AsyncEngine | None = engine
+        self._name = name
+        self._is_async = isinstance(engine, AsyncEngine)
+        synchronous: Any = getattr(engine, "sync_engine", engine)
+        _, parameters = synchronous.dialect.create_connect_args(synchronous.url)
+        self.dsn = PostgresDSN.from_parameters(name, parameters)
+        self._pool = synchronous.pool.recreate()
+        event.listen(
+            self._pool, "connect", _record_setup, insert=True
+        )  # before the user's listeners
+        self.watcher: EngineWatcher | None = EngineWatcher(synchronous)
+
+    async def connect(self) -> ServerConnection:
+        return await ServerConnection.from_raw(await self.connect_raw())
+
+    async def connect_raw(self) -> BaseConnection[Any]:
+        from sqlalchemy.exc import DBAPIError
+
+        try:
+            raw = await (self._connect_async() if self._is_async else self._connect_in_thread())
+        except DBAPIError as error:
+            if isinstance(error.orig, psycopg.Error):
+                raise error.orig from error
+            raise DatabaseUnavailable(self._describe_error(error)) from error
+        except psycopg.Error:
+            raise
+        except Exception as error:  # the engine's creator and listeners may raise anything
+            raise DatabaseUnavailable(self._describe_error(error)) from error
+        # The creator, arguments or events may connect elsewhere than the engine's URL.
+        parameters = {**raw.info.get_parameters(), "password": raw.info.password}
+        self.dsn = PostgresDSN.from_parameters(self._name, parameters)
+        return raw
+
+    def _describe_error(self, error: Exception) -> str:
+        text = self.dsn.redact(one_line(error))
+        return f"the engine failed to connect: {type(error).__name__}: {text}"
+
+    async def _connect_async(self) -> BaseConnection[Any]:
+        from sqlalchemy.util import greenlet_spawn
+
+        raw = await greenlet_spawn(self._check_out)
+        assert isinstance(raw, AsyncConnection)
+        try:
+            if raw.info.transaction_status != TransactionStatus.IDLE:
+                await raw.commit()  # commit a listener's work, as the engine's first user would
+            await raw.set_autocommit(True)
+        except BaseException:
+            raw.pgconn.finish()
+            raise
+        return raw
+
+    async def _connect_in_thread(self) -> BaseConnection[Any]:
+        def connect() -> BaseConnection[Any]:
+            raw = self._check_out()
+            assert isinstance(raw, Connection)
+            try:
+                if raw.info.transaction_status != TransactionStatus.IDLE:
+                    raw.commit()
+                raw.set_autocommit(True)
+            except BaseException:
+                raw.pgconn.finish()
+                raise
+            return raw
+
+        return await _connect_shielded(connect)
+
+    def _check_out(self) -> BaseConnection[Any]:
+        proxied = self._pool.connect()
+        raw: BaseConnection[Any] = proxied.driver_connection
+        proxied.detach()
+        return raw
+
+
+def _record_setup(connection: Any, record: object) -> None:
+    start_recording(getattr(connection, "driver_connection", connection))
+
+
+async def _connect_shielded(connect: Callable[[], BaseConnection[Any]]) -> BaseConnection[Any]:
+    """Connect in a thread. If the caller is cancelled, close the connection when it arrives."""
+    task = asyncio.ensure_future(asyncio.to_thread(connect))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        task.add_done_callback(_close_late)
+        raise
+
+
+def _close_late(task: asyncio.Future[BaseConnection[Any]]) -> None:
+    if not task.cancelled() and task.exception() is None:
+        task.result().pgconn.finish()
+
+
+def create_factory(name: str, target: Any, configure: Configure | None) -> ConnectionFactory:
+    """Return the factory for a URL or an engine; raise `ConfigurationError` for anything else."""
+    if not is_sqlalchemy_object(target):
+        return UrlConnectionFactory(name, target, configure)
+    from sqlalchemy import Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from ..orm.session import find_engine_problem
+
+    if not isinstance(target, Engine | AsyncEngine):
+        raise ConfigurationError(
+            f"participant {name!r}: expected a url or a SQLAlchemy engine, not a "
+            f"{type(target).__name__}; pass a session or connection to `enlist` instead"
+        )
+    if problem := find_engine_problem(target):
+        raise ConfigurationError(f"participant {name!r}: {problem}")
+    if configure is not None:
+        raise ConfigurationError(
+            f"participant {name!r}: configure goes with a url; with an engine, listen to its event "
+            "'connect'"
+        )
+    return EngineConnectionFactory(name, target)

@@ -1,0 +1,297 @@
+"""A bounded LIFO pool of server connections, opened on demand.
+
+A waiter gets the next connection that is released or opened, or times out at its own deadline.
+Connections that are not clean, or that stay idle too long, are closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from time import monotonic
+from typing import cast
+
+import psycopg
+
+from syncpoint.coordinator.engine.limiter import WaitQueue
+from syncpoint.coordinator.runtime.timers import get_deadline_timer
+
+from ..twophase.responses import ServerUnresponsive, is_connection_limit
+from .capacity import ConnectionCapacity
+from .server_connection import ServerConnection
+
+CLOSED = "the pool is closed"
+DEFAULT_IDLE_TIMEOUT = 60.0
+"""Seconds after which an unused connection is closed."""
+
+POOLER_IDLE_TIMEOUT = 1.0
+FULL_POOLER_IDLE_TIMEOUT = 0.1
+POOLER_MAX_LIFETIME = 2.0
+"""A session-mode pooler dedicates a backend to each connection while other clients wait. Behind a
+pooler, connections therefore have a short idle timeout and a short lifetime.
+"""
+
+MIN_IDLE_CHECK_INTERVAL = 0.01
+
+OpenConnection = Callable[[], Awaitable[ServerConnection]]
+
+
+class PostgresPool:
+    """Pool of at most `size` connections, plus overflow for nested transactions.
+
+    Bound to one event loop. `min_idle` connections are exempt from the idle timeout.
+    """
+
+    login_role = b"RESET ROLE"
+
+    def __init__(
+        self,
+        open_connection: OpenConnection,
+        size: int,
+        idle_seconds: float = DEFAULT_IDLE_TIMEOUT,
+        *,
+        min_idle: int = 0,
+    ) -> None:
+        self.size = size
+        self.capacity = ConnectionCapacity(size)
+        self.is_behind_pooler = False
+        """True if the connections go to a pooler that other processes share."""
+        self._open_connection = open_connection
+        self._configured_idle_seconds = idle_seconds
+        self._min_idle = min_idle
+        self._idle: list[ServerConnection] = []
+        self._has_idle_timer = False
+        self._free_slots = size
+        self._overflow: set[ServerConnection] = set()
+        self._slot_queue: WaitQueue[str] = WaitQueue(undo=lambda _: self._release_slot())
+        self._connection_waiters: dict[asyncio.Future[ServerConnection], None] = {}
+        """Callers that have a slot but no connection, in order; includes those just failed."""
+        self._openings: dict[asyncio.Task[None], None] = {}
+        """Connection attempts that a waiter may still need; `_tasks` also has cancelled ones."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._closed = False
+
+    def enable_pooler_mode(self) -> None:
+        """Use short timeouts and a slow start, because other processes share the pooler."""
+        self.is_behind_pooler = True
+        self.capacity.start_slowly()
+
+    async def acquire(self, deadline: float, *, nested: bool = False) -> ServerConnection:
+        """Return an idle connection, which may turn out to be dead, or a new one.
+
+        A `nested` request never waits for other holders, who may be waiting for its caller. If the
+        pool is full it gets an overflow connection, which is closed on release. Connection errors
+        propagate.
+
+        Raises:
+            TimeoutError: No connection was free by the loop time `deadline`.
+        """
+        if nested and self._must_queue and not self._closed:
+            async with asyncio.timeout_at(deadline):
+                connection = await self._open_connection()
+            self._overflow.add(connection)
+            return connection
+        await self._acquire_slot(deadline)
+        if self._idle:
+            return self._idle.pop()
+        try:
+            return await self._wait_for_connection(deadline)
+        except BaseException:
+            self._release_slot()
+            raise
+
+    @property
+    def has_idle(self) -> bool:
+        """True if `acquire_idle` would return a connection."""
+        return bool(self._idle) and self._free_slots > 0 and not self._slot_queue.waiters
+
+    def acquire_idle(self) -> ServerConnection | None:
+        """Return an idle connection or None, without waiting or connecting."""
+        if not self.has_idle:
+            return None
+        self._free_slots -= 1
+        return self._idle.pop()
+
+    def adopt(self, connection: ServerConnection) -> None:
+        """Pass a free connection to the first waiter, or add it to the idle list."""
+        for waiter in self._pending_waiters():
+            del self._connection_waiters[waiter]
+            waiter.set_result(connection)
+            return
+        if self._closed:
+            connection.close()
+            return
+        connection.idle_since = monotonic()
+        self._idle.append(connection)
+        if not self._has_idle_timer:
+            self._schedule_idle_check(self._idle_seconds)
+
+    async def replace(self, dead: ServerConnection) -> ServerConnection:
+        """Replace a dead connection, and close the idle ones, which are probably dead too.
+
+        If connecting fails, the caller must still release `dead`.
+        """
+        dead.close()
+        self._close_idle()
+        fresh = await self._open_connection()
+        if dead in self._overflow:
+            self._overflow.remove(dead)
+            self._overflow.add(fresh)
+        return fresh
+
+    def release(self, connection: ServerConnection) -> None:
+        """Return a connection to the pool, or close it if it is not clean.
+
+        If it was found dead, the idle connections are closed too.
+        """
+        if connection.found_dead:
+            self._close_idle()
+        if connection in self._overflow:
+            self._overflow.remove(connection)
+            connection.close()
+            return
+        if connection.is_clean and not self._is_expired(connection):
+            self.adopt(connection)
+        else:
+            connection.close()
+        self._release_slot()
+
+    def close(self) -> None:
+        """Close idle connections and fail all waiters; other connections close on release."""
+        self._closed = True
+        self._close_idle()
+        self._slot_queue.reject_all(CLOSED)
+        for waiter in self._pending_waiters():
+            waiter.set_exception(TimeoutError(CLOSED))
+        self._stop_openings()
+
+    async def wait_closed(self) -> None:
+        """Wait until the connection attempts cancelled by `close` have closed their sockets."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    @property
+    def _must_queue(self) -> bool:
+        return not self._free_slots or bool(self._slot_queue.waiters)
+
+    @property
+    def _idle_seconds(self) -> float:
+        if not self.is_behind_pooler:
+            return self._configured_idle_seconds
+        pooler_timeout = (
+            FULL_POOLER_IDLE_TIMEOUT if self.capacity.is_pooler_exhausted else POOLER_IDLE_TIMEOUT
+        )
+        return min(pooler_timeout, self._configured_idle_seconds)
+
+    def _is_expired(self, connection: ServerConnection) -> bool:
+        return self.is_behind_pooler and monotonic() - connection.opened_at > POOLER_MAX_LIFETIME
+
+    # Waiting for a connection.
+
+    async def _wait_for_connection(self, deadline: float) -> ServerConnection:
+        """Return the next connection that is released or opened."""
+        waiter: asyncio.Future[ServerConnection] = asyncio.get_running_loop().create_future()
+        self._connection_waiters[waiter] = None
+        self._start_openings()
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await waiter
+        except BaseException:
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+                self.adopt(waiter.result())  # it arrived just as the wait ended
+            if not self.is_behind_pooler:
+                self._stop_openings()
+            raise
+        finally:
+            self._connection_waiters.pop(waiter, None)
+
+    def _start_openings(self) -> None:
+        """Start one connection attempt per waiter; each result goes to the first waiter."""
+        while len(self._openings) < len(self._pending_waiters()):
+            opening = asyncio.get_running_loop().create_task(self._open())
+            self._openings[opening] = None
+            self._tasks.add(opening)
+            opening.add_done_callback(self._on_opening_done)
+
+    def _on_opening_done(self, opening: asyncio.Task[None]) -> None:
+        self._tasks.discard(opening)
+        self._openings.pop(opening, None)
+
+    def _stop_openings(self) -> None:
+        """Cancel the connection attempts that no waiter needs, oldest first.
+
+        Attempts started during an outage may hang for long, so the next waiter starts a new one.
+        """
+        unneeded = max(len(self._openings) - len(self._pending_waiters()), 0)
+        for opening in list(self._openings)[:unneeded]:
+            del self._openings[opening]
+            opening.cancel()
+
+    async def _open(self) -> None:
+        expecting = (
+            self.capacity.detect_exhaustion(self._count_connected)
+            if self.is_behind_pooler
+            else nullcontext()
+        )
+        opened: ServerConnection | Exception
+        try:
+            with expecting:
+                opened = await self._open_connection()
+        except Exception as error:
+            opened = error
+        self._openings.pop(cast("asyncio.Task[None]", asyncio.current_task()), None)
+        if not isinstance(opened, Exception):
+            self.adopt(opened)
+        elif self.is_behind_pooler and isinstance(opened, ServerUnresponsive):
+            self._start_openings()  # the pooler had no backend yet
+        else:
+            if isinstance(opened, psycopg.OperationalError) and is_connection_limit(str(opened)):
+                self.capacity.record_rejection(self._count_connected())
+            waiting = self._pending_waiters()
+            if len(self._openings) < len(waiting):
+                waiting[-1].set_exception(opened)
+
+    def _pending_waiters(self) -> list[asyncio.Future[ServerConnection]]:
+        return [waiter for waiter in self._connection_waiters if not waiter.done()]
+
+    def _count_connected(self) -> int:
+        return self.size - self._free_slots - len(self._connection_waiters) + len(self._idle)
+
+    # Idle connections.
+
+    def _schedule_idle_check(self, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        get_deadline_timer(loop).set(self, loop.time() + seconds, self._close_expired_idle)
+        self._has_idle_timer = True
+
+    def _close_expired_idle(self) -> None:
+        self._has_idle_timer = False
+        now = monotonic()
+        while self._has_spare and now - self._idle[0].idle_since >= self._idle_seconds:
+            self._idle.pop(0).close()
+        if self._has_spare:
+            remaining = self._idle[0].idle_since + self._idle_seconds - now
+            self._schedule_idle_check(max(remaining, MIN_IDLE_CHECK_INTERVAL))
+
+    @property
+    def _has_spare(self) -> bool:
+        return len(self._idle) > self._min_idle
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    # Slots.
+
+    async def _acquire_slot(self, deadline: float) -> None:
+        if self._closed:
+            raise TimeoutError(CLOSED)
+        if self._must_queue:
+            await self._slot_queue.wait("a slot", deadline, lambda: "no connection came free")
+        else:
+            self._free_slots -= 1
+
+    def _release_slot(self) -> None:
+        if not self._slot_queue.waiters or self._slot_queue.wake_next() is None:
+            self._free_slots += 1

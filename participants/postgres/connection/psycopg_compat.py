@@ -1,0 +1,252 @@
+"""Every use of psycopg's private names, and the check that they behave as expected.
+
+Two optimizations need them:
+
+- `Connection._prepared`, with `clear()` and `_to_flush`, shares prepared statements between
+  transactions.
+- The argument names of psycopg's generators identify the statement that an exchange sends.
+
+`verify` exercises them on the first connection of the process. On a mismatch it logs one warning,
+and managed connections stop preparing statements and always take the thorough session reset.
+
+Managed connections also need every exchange to pass through `Connection.wait`, under
+`Connection.lock`. psycopg has no other hook that sees all cursors, so `verify` rejects a version
+without them.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol
+
+import psycopg
+from psycopg import AsyncConnection, Connection
+from psycopg.abc import PQGen
+from psycopg.pq import PGconn
+from psycopg.rows import tuple_row
+
+from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.runtime.log_setup import log_event
+
+logger = logging.getLogger("syncpoint.postgres")
+
+_PROBE = "SELECT 'syncpoint checks psycopg'"
+_COUNT_PROBES = "SELECT count(*) FROM pg_catalog.pg_prepared_statements WHERE statement = %s"
+
+is_verified = False
+"""True once `verify` has confirmed the private names, which must not be used before."""
+mismatch = ""
+"""Description of the check that failed, if one did."""
+
+
+class ProbedSession(Protocol):
+    """The server session on which `verify` runs."""
+
+    raw: Any
+
+    @property
+    def is_pooled(self) -> bool:
+        """True behind a pooler such as PgBouncer."""
+
+    def run(self, exchange: PQGen[Any], /) -> Awaitable[Any]:
+        """Run a psycopg generator to completion, with a timeout."""
+
+    async def deallocate(self) -> object:
+        """Drop the statements that psycopg has prepared on the server."""
+
+
+class ParameterBatch(NamedTuple):
+    """The parameters of `executemany`: an iterable with one entry per execution."""
+
+    rows: object
+
+
+class _Mismatch(Exception):
+    """A private name exists but does not behave as expected."""
+
+
+def share_prepared_statements(source: Any, target: Any) -> None:
+    """Make two connection objects over one session use the same statement cache."""
+    target._prepared = source._prepared
+
+
+def has_deferred_deallocation(connection: Any) -> bool:
+    """Return True if psycopg will send DEALLOCATE ALL after the connection's next statement."""
+    return None in connection._prepared._to_flush
+
+
+def forget_prepared_statements(connection: Any) -> bool:
+    """Empty the statement cache; return True if the caller must deallocate on the server."""
+    if not connection._prepared.clear() and not has_deferred_deallocation(connection):
+        return False
+    # The old cache would send DEALLOCATE ALL after the next statement, even if it prepared that.
+    limits = connection.prepare_threshold, connection.prepared_max
+    connection._prepared = type(connection._prepared)()
+    connection.prepare_threshold, connection.prepared_max = limits
+    return True
+
+
+async def send_deferred_deallocation(
+    connection: Any, pgconn: Any, run: Callable[[PQGen[Any]], Awaitable[Any]]
+) -> None:
+    """Execute an empty statement, after which psycopg sends any DEALLOCATE that it has deferred.
+
+    Needs no private name: an asynchronous copy of the connection shares its statement cache.
+    """
+    copy: Any = AsyncConnection(pgconn)
+    try:
+        vars(copy).update(vars(connection), pgconn=pgconn, lock=copy.lock)
+        copy.wait = lambda exchange, *_, **__: run(exchange)
+        await AsyncConnection.set_autocommit(copy, True)
+        await psycopg.AsyncCursor(copy, row_factory=tuple_row).execute(b"", prepare=False)
+    finally:
+        copy.pgconn = closed_pgconn()  # or psycopg warns of a connection left open
+
+
+def belongs_to_pool(connection: object) -> bool:
+    """Return True if the connection is checked out from a pool of `psycopg_pool`.
+
+    Such a connection refers to its pool, under a name that is private.
+    """
+    module = sys.modules.get("psycopg_pool")
+    pools = tuple(getattr(module, name, ()) for name in ("ConnectionPool", "AsyncConnectionPool"))
+    return any(isinstance(value, pools) for value in tuple(vars(connection).values()))
+
+
+def exchange_arguments(exchange: object) -> Mapping[str, Any]:
+    """Return the arguments of a generator that has not started; empty for any other object."""
+    frame = getattr(exchange, "gi_frame", None)
+    return {} if frame is None else frame.f_locals
+
+
+def describe_exchange(exchange: object) -> tuple[Any, Any, Any, bool]:
+    """Return an exchange's cursor, query and parameters, or None for each, and whether it is COPY.
+
+    Never raises. The result may be relied on only if `is_verified`.
+    """
+    argument = exchange_arguments(exchange).get
+    copy = argument("statement")
+    rows = argument("params_seq")
+    parameters = argument("params") if rows is None else ParameterBatch(rows)
+    return argument("self"), argument("query", copy), parameters, copy is not None
+
+
+def closed_pgconn() -> Any:
+    """Return a libpq connection that is closed."""
+    pgconn = PGconn.connect_start(b"closed")  # not a connection string, so nothing is opened
+    pgconn.finish()
+    return pgconn
+
+
+async def verify(session: ProbedSession) -> None:
+    """Check the installed psycopg on an idle session, unless the process has a result already.
+
+    Raises:
+        ConfigurationError: This psycopg version cannot support managed connections.
+        psycopg.OperationalError: The session failed. The next session repeats the check.
+    """
+    global is_verified, mismatch
+    if is_verified or mismatch:
+        return
+    exchanges = await _intercept_exchanges()
+    try:
+        _check_descriptions(exchanges)
+        if session.is_pooled and session.raw.prepare_threshold is None:
+            return  # the pooler may not support prepared statements, and none are used
+        await _check_statement_cache(session)
+    except psycopg.OperationalError:
+        raise
+    except Exception as error:
+        if not mismatch:  # sessions may open concurrently
+            is_verified, mismatch = False, f"{type(error).__name__}: {one_line(error)}"
+            message = (
+                "psycopg %s has changed internals that Syncpoint uses for speed (%s). Transactions "
+                "remain correct, but do not use prepared statements. Fix: upgrade Syncpoint"
+            )
+            fields: dict[str, Any] = {"error": mismatch}
+            version = psycopg.__version__
+            log_event(
+                logger, logging.WARNING, "psycopg-fallback", message, version, mismatch, **fields
+            )
+    else:
+        is_verified = not mismatch
+
+
+class _Intercepted(Exception):
+    """Raised in place of running an exchange; the argument is its description."""
+
+
+def _intercept(exchange: object, *_: object, **__: object) -> None:
+    raise _Intercepted(describe_exchange(exchange))
+
+
+async def _intercept_exchanges() -> list[tuple[Any, Any, Any, bool]]:
+    """Describe a statement of each connection class, without a server."""
+    exchanges = []
+    for kind, cursor_kind in ((Connection, psycopg.Cursor), (AsyncConnection, psycopg.AsyncCursor)):
+        connection: Any = kind(closed_pgconn())
+        connection.wait = _intercept
+        try:
+            with suppress(psycopg.Error, AttributeError):
+                connection.lock.locked()
+                pending: Any = cursor_kind(connection).execute(_PROBE, ("value",))
+                if kind is AsyncConnection:
+                    await pending
+        except _Intercepted as intercepted:
+            exchanges.append(intercepted.args[0])
+        else:
+            raise ConfigurationError(
+                f"psycopg {psycopg.__version__} is not supported: its statements do not pass "
+                f"through {kind.__name__}.wait and {kind.__name__}.lock. Fix: upgrade Syncpoint, "
+                "or install an earlier psycopg"
+            )
+    return exchanges
+
+
+def _check_descriptions(exchanges: list[tuple[Any, Any, Any, bool]]) -> None:
+    for cursor, *described in exchanges:
+        is_cursor = isinstance(cursor, psycopg.Cursor | psycopg.AsyncCursor)
+        if not is_cursor or described != [_PROBE, ("value",), False]:
+            raise _Mismatch("an exchange does not show its statement")
+
+
+async def _check_statement_cache(session: ProbedSession) -> None:
+    """Check that two connection objects share a prepared statement until it is discarded."""
+    raw = session.raw
+    threshold, maximum = raw.prepare_threshold, raw.prepared_max
+    raw.prepare_threshold, raw.prepared_max = 0, None
+    try:
+        for _ in range(2):
+            try:
+                counts = [await _run_probe(raw, session.run) for _ in range(2)]
+                if counts != [1, 1] and not session.is_pooled:  # a pooler switches sessions
+                    raise _Mismatch("_prepared does not share prepared statements")
+                if raw._prepared.clear() is not True:
+                    raise _Mismatch("_prepared.clear() does not report prepared statements")
+                if not forget_prepared_statements(raw) or has_deferred_deallocation(raw):
+                    raise _Mismatch("_to_flush does not show a deferred DEALLOCATE ALL")
+            except psycopg.OperationalError:
+                raise
+            except Exception:
+                await session.deallocate()
+                raise
+            await session.deallocate()
+    finally:
+        raw.prepare_threshold, raw.prepared_max = threshold, maximum
+
+
+async def _run_probe(raw: Any, run: Callable[[PQGen[Any]], Awaitable[Any]]) -> int:
+    """Run the probe on a new connection object; return how often the session has it prepared."""
+    connection: Any = AsyncConnection(raw.pgconn)
+    try:
+        connection.wait = lambda exchange, *_, **__: run(exchange)
+        await connection.set_autocommit(True)
+        share_prepared_statements(raw, connection)
+        await connection.execute(_PROBE)
+        cursor = await connection.execute(_COUNT_PROBES, (_PROBE,), prepare=False)
+        return int((await cursor.fetchone())[0])
+    finally:
+        connection.pgconn = closed_pgconn()  # or psycopg warns of a connection left open

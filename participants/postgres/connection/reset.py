@@ -1,0 +1,160 @@
+"""Reset a session to its initial state before its next user gets it.
+
+The state that outlives a transaction is what DISCARD ALL clears. Resetting each kind costs the
+server a microsecond or two, querying it costs tens to hundreds, and custom settings are listed
+nowhere. So everything is reset unconditionally, in the message that ends the branch.
+
+State created by the user's `configure` is preserved. Its settings are applied again. Other kinds of
+state that it used are compared instead of reset, and the session is discarded if they changed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import msgspec
+
+from ..twophase.responses import PostgresReply
+from ..twophase.statements import UNLOCK
+
+_Row = tuple[str | None, ...]
+
+
+class _SessionStateKind(msgspec.Struct, frozen=True):
+    """One kind of session state: the SQL that resets it, and a query that fingerprints it."""
+
+    reset: str
+    query: str
+
+
+_CACHED = "cached"
+_STATE_KINDS = (
+    _SessionStateKind("CLOSE ALL", "(SELECT array_agg(name ORDER BY name)::text FROM pg_cursors)"),
+    _SessionStateKind(
+        "UNLISTEN *", "(SELECT array_agg(c ORDER BY c)::text FROM pg_listening_channels() c)"
+    ),
+    _SessionStateKind(
+        "DISCARD TEMP",
+        "(SELECT array_agg(objid ORDER BY objid)::text FROM pg_depend "
+        "WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema())",
+    ),
+    # Discarding would waste the session's cached sequence values in every transaction.
+    _SessionStateKind(
+        "DISCARD SEQUENCES", f"(SELECT '{_CACHED}' FROM pg_sequence WHERE seqcache > 1 LIMIT 1)"
+    ),
+)
+_LOCKS = (
+    "(SELECT array_agg((classid, objid, objsubid, mode) ORDER BY classid, objid, objsubid, mode)"
+    "::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())"
+)
+_STATEMENTS = (
+    "(SELECT array_agg(name ORDER BY name)::text FROM pg_prepared_statements WHERE from_sql)"
+)
+_AFTER_PREPARE = ("RESET ALL", "DISCARD SEQUENCES")
+_MAX_NAMES = 1000
+_POOLER_SETTINGS = (
+    b"application_name", b"client_encoding", b"datestyle", b"intervalstyle", b"timezone",
+    b"standard_conforming_strings",
+)  # fmt: skip
+"""Settings that a pooler applies to each backend on behalf of its client."""
+
+# Also matches `SET "app"."tenant"` once quotes are removed; the server filters out non-settings.
+_SETTING = re.compile(rb"[A-Za-z_][\w$]*(?:\.[A-Za-z_][\w$]*)+")
+_WORD = re.compile(rb"[a-z_]\w*")
+_SETTING_IN_SOURCE = "[A-Za-z_][A-Za-z0-9_]*(?:[.][A-Za-z_][A-Za-z0-9_]*)+"
+
+
+def baseline_query(setup_statements: Sequence[bytes], is_pooled: bool) -> bytes:
+    """Build the query for the initial state of a new session.
+
+    A custom setting can be found only by name, so names are taken from `setup_statements` and from
+    the source of the functions that they mention. Behind a pooler, settings that are not mentioned
+    are ignored, because they may be another client's.
+    """
+    text = b"\n".join(setup_statements).replace(b'"', b"")
+    names = sorted(set(_SETTING.findall(text)))[:_MAX_NAMES]
+    words = sorted(set(_WORD.findall(text.lower())))[:_MAX_NAMES]
+    own_settings = (
+        f"lower(name) = ANY ({_array([*words, *_POOLER_SETTINGS])})" if is_pooled else "true"
+    )
+    queries = ", ".join((*(kind.query for kind in _STATE_KINDS), _LOCKS, _STATEMENTS))
+    return f"""
+SELECT (SELECT string_agg(format('set_config(%L, %L, false)', name, setting), ', ') FROM (
+          SELECT name, setting FROM pg_settings
+           WHERE source = 'session' AND {own_settings} AND name NOT IN
+                 ('transaction_isolation', 'transaction_read_only', 'transaction_deferrable')
+          UNION
+          SELECT name, current_setting(name, true) FROM (
+            SELECT unnest({_array(names)}) UNION
+            SELECT (regexp_matches(prosrc, '{_SETTING_IN_SOURCE}', 'g'))[1] FROM pg_proc
+             WHERE proname = ANY ({_array(words)}) AND pronamespace <> 'pg_catalog'::regnamespace
+          ) AS named (name) WHERE current_setting(name, true) IS NOT NULL
+            AND NOT EXISTS (SELECT FROM pg_settings AS listed WHERE listed.name = named.name)
+       ) AS settings), {queries}, current_user""".encode()
+
+
+def _array(names: Sequence[bytes]) -> str:
+    return "ARRAY[" + ", ".join(f"'{name.decode()}'" for name in names) + "]::text[]"
+
+
+class ResetStep(msgspec.Struct, frozen=True):
+    """SQL appended to the end of a transaction to reset the session, and its expected result.
+
+    The first result column reports temporary tables; `expected` is compared with those that follow,
+    and extra columns are ignored. `role` is the expected `session_authorization`, which the server
+    reports without being asked.
+    """
+
+    statement: bytes
+    role: bytes | None
+    expected: _Row = ()
+
+    def matches(self, role: bytes | None, values: Sequence[str | None]) -> bool:
+        return role == self.role and tuple(values[: len(self.expected)]) == self.expected
+
+
+class SessionResetPlan(msgspec.Struct, frozen=True):
+    """The ways to reset one session, from which `step_after` chooses."""
+
+    usual: ResetStep
+    thorough: ResetStep
+    """Also checks for statements left by SQL's PREPARE, which costs the server more."""
+    brief: ResetStep | None
+    """For use after a PREPARE TRANSACTION that released the advisory locks. PREPARE itself rejects
+    temporary tables, WITH HOLD cursors and LISTEN. None if some state must be verified.
+    """
+
+    @classmethod
+    def from_baseline(cls, reply: PostgresReply, role: bytes | None) -> SessionResetPlan:
+        """Build the plan from the reply to `baseline_query`."""
+        settings, *values, locks, statements, current_user = reply.rows[0]
+        resets, queries, expected = ["RESET ALL"], ["current_user"], [current_user]
+        for kind, state in zip(_STATE_KINDS, values, strict=True):
+            if state is None:
+                resets.append(kind.reset)
+            elif state != _CACHED:
+                queries.append(kind.query)
+                expected.append(state)
+        queries.append(UNLOCK if locks is None else _LOCKS)
+        expected.append(locks or "")
+
+        def rest(queries: Sequence[str], expected: Sequence[str | None]) -> ResetStep:
+            columns = ", ".join(("pg_my_temp_schema() <> 0", *queries, *filter(None, [settings])))
+            text = "; ".join((*resets, f"SELECT {columns}"))
+            return ResetStep(text.encode(), role, tuple(expected))
+
+        is_plain = settings is None and len(queries) == 2 and locks is None
+        brief = "; ".join(statement for statement in resets if statement in _AFTER_PREPARE)
+        thorough = rest([*queries, _STATEMENTS], [*expected, statements])
+        if statements is not None:  # psycopg's DEALLOCATE ALL may drop them in any transaction
+            return cls(thorough, thorough, None)
+        return cls(
+            rest(queries, expected), thorough, ResetStep(brief.encode(), role) if is_plain else None
+        )
+
+    def step_after(self, statement: bytes, *, has_new_texts: bool) -> ResetStep:
+        """Return the reset to append to a statement that ends the transaction."""
+        if self.brief is not None and UNLOCK.encode() in statement:
+            return self.brief
+        return self.thorough if has_new_texts else self.usual

@@ -1,0 +1,189 @@
+"""Track the statements that users run on a session, for its reset and for timeout messages."""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+from psycopg import BaseConnection, sql
+
+from . import psycopg_compat
+
+MAX_KNOWN_TEXTS = 200
+MAX_SCANNED_ROWS = 100
+"""For a larger `executemany`, the thorough reset is cheaper than a scan of its parameters."""
+_CHANGES_SESSION = re.compile(r"\bprepare\b|search_path", re.IGNORECASE)
+_TRANSACTION_SCOPED = re.compile(r"\b(?:local|true)\b", re.IGNORECASE)
+
+
+class StatementCache:
+    """State of one session's prepared statements, and of the texts that may have created some.
+
+    Attributes:
+        is_shared: Managed connections use the session's psycopg statement cache. Otherwise they
+            prepare nothing.
+        needs_deallocation: The server has statements that psycopg has forgotten.
+        limits: The initial `prepare_threshold` and `prepared_max` of each managed connection. None
+            for an enlisted connection, which keeps its own.
+    """
+
+    _migrations = 0
+    """Number of schema changes that any session of the process has noticed."""
+
+    def __init__(self) -> None:
+        self.is_shared = False
+        self.needs_deallocation = False
+        self.limits: tuple[int | None, int | None] | None = None
+        self._known_texts: set[int] = set()
+        self._has_new_texts = False
+        self._has_changed_search_path = False
+        self._migrations_seen = StatementCache._migrations
+
+    @classmethod
+    def invalidate_all(cls) -> None:
+        """Make every session prepare its statements again, after a schema change."""
+        cls._migrations += 1
+
+    @property
+    def needs_thorough_reset(self) -> bool:
+        """True if the transaction may have run SQL's PREPARE."""
+        return self._has_new_texts or not self.is_shared
+
+    def share_with(self, raw: BaseConnection[Any], managed: BaseConnection[Any]) -> None:
+        """Give a managed connection the session's prepared statements, or disable preparing."""
+        self.is_shared = psycopg_compat.is_verified
+        if not self.is_shared:
+            managed.prepare_threshold = None
+            return
+        psycopg_compat.share_prepared_statements(raw, managed)
+        if self.limits is not None:
+            managed.prepare_threshold, managed.prepared_max = self.limits
+
+    def record(self, query: object, parameters: object) -> None:
+        """Record a statement that is about to run."""
+        if parameters is not None:
+            self._record_parameters(query, parameters)
+        key = hash(query if isinstance(query, str | bytes) else repr(query))
+        if key in self._known_texts:
+            return
+        self._has_new_texts = True
+        text = _searchable_text(query)
+        if _CHANGES_SESSION.search(text) and self._record_change(text):
+            return
+        if len(self._known_texts) >= MAX_KNOWN_TEXTS:
+            self._known_texts.clear()
+        self._known_texts.add(key)
+
+    def forget_texts(self) -> None:
+        """Treat every text as new again: one that failed has not shown what it leaves behind."""
+        self._known_texts.clear()
+
+    def _record_parameters(self, query: object, parameters: object) -> None:
+        if isinstance(parameters, psycopg_compat.ParameterBatch):
+            rows = parameters.rows
+            if isinstance(rows, tuple | list) and len(rows) <= MAX_SCANNED_ROWS:
+                for row in rows:
+                    self._record_parameters(query, row)
+            else:  # an iterator must not be consumed
+                self._has_new_texts = True
+        elif isinstance(parameters, tuple | list):
+            for value in parameters:
+                if isinstance(value, str) and _CHANGES_SESSION.search(value):
+                    self._record_change(f"{query!r} {value}")
+        elif isinstance(parameters, Mapping):
+            self._record_parameters(query, tuple(parameters.values()))
+        else:
+            self._has_new_texts = True
+
+    def _record_change(self, text: str) -> bool:
+        """Return True if the text may have an effect beyond its transaction."""
+        lowered = text.lower()
+        sets_path = "search_path" in lowered and not _TRANSACTION_SCOPED.search(text)
+        self._has_changed_search_path |= sets_path
+        has_effect = sets_path or "prepare" in lowered
+        self._has_new_texts |= has_effect
+        return has_effect
+
+    def confirm_reset(self, raw: BaseConnection[Any]) -> None:
+        """Note that the session was reset and found unchanged."""
+        self._has_new_texts = False
+        if self._has_changed_search_path:  # the same text may have meant other tables
+            self._has_changed_search_path = False
+            self.forget(raw)
+
+    def forget(self, raw: BaseConnection[Any]) -> None:
+        """Discard the prepared statements, which may depend on objects that no longer exist."""
+        if self.is_shared:
+            self.needs_deallocation |= psycopg_compat.forget_prepared_statements(raw)
+
+    def forget_if_outdated(self, raw: BaseConnection[Any]) -> None:
+        """Discard the prepared statements if they predate a schema change.
+
+        After DDL in a pipeline, psycopg may still have a DEALLOCATE ALL to send. It would follow
+        the next transaction's first statement, and drop that statement if it was prepared.
+        """
+        if self._migrations_seen != StatementCache._migrations:
+            self._migrations_seen = StatementCache._migrations
+            self.forget(raw)
+        elif self.is_shared and psycopg_compat.has_deferred_deallocation(raw):
+            self.forget(raw)
+
+
+class RunningStatement:
+    """The statement for which a managed connection is waiting."""
+
+    __slots__ = ("_cursor_id", "_is_current", "_pipelined", "_query")
+
+    def __init__(self) -> None:
+        self._query: object = None
+        self._cursor_id = 0
+        self._is_current = False
+        self._pipelined: deque[tuple[weakref.ref[Any], object]] = deque()
+
+    def record(self, cursor: object, query: object, *, in_pipeline: bool) -> None:
+        """Record an exchange. One without a query continues its cursor's last statement."""
+        if query is not None:
+            self._query, self._cursor_id = query, id(cursor)
+        self._is_current = self._cursor_id == id(cursor)
+        pipelined = self._pipelined
+        while pipelined and not (in_pipeline and _awaits_result(pipelined[0][0]())):
+            pipelined.popleft()
+        if in_pipeline and query is not None and hasattr(cursor, "pgresult"):
+            pipelined.append((weakref.ref(cursor), query))
+
+    @property
+    def text(self) -> str:
+        """The statement with placeholders for its values; empty if it is unknown."""
+        for cursor, query in tuple(self._pipelined):  # a pipeline answers in order
+            if _awaits_result(cursor()):
+                return _without_values(query)
+        return _without_values(self._query) if self._is_current else ""
+
+
+def _searchable_text(query: object) -> str:
+    if isinstance(query, sql.Composed):
+        return "".join(map(_searchable_text, query))
+    if isinstance(query, sql.SQL):  # its repr escapes line breaks, which hides word boundaries
+        return query.as_string(None)
+    return query.decode("latin-1") if isinstance(query, bytes) else str(query)
+
+
+def _awaits_result(cursor: Any) -> bool:
+    return cursor is not None and cursor.pgresult is None
+
+
+def _without_values(query: Any) -> str:
+    if isinstance(query, sql.Composed):
+        return "".join(map(_without_values, query))
+    if isinstance(query, sql.Literal):
+        return "%s"
+    if isinstance(query, sql.Composable):
+        return query.as_string(None)
+    if isinstance(query, bytes):
+        return query.decode("utf-8", "replace")
+    if isinstance(query, str):
+        return query
+    return "%s".join(getattr(query, "strings", ()))  # a template string of Python 3.14

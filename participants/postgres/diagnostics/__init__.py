@@ -1,0 +1,1 @@
+"""Read-only inspection of a server for `syncpoint check` and `syncpoint show`."""

@@ -1,0 +1,279 @@
+"""Diagnose lock waits: the sessions that a prepared branch blocks, and what blocks a session.
+
+The queries read `pg_prepared_xacts`, `pg_locks` and `pg_stat_activity` and need no special
+privileges. A prepared branch's locks belong to no process, so they are found through its lock on
+its own xid. A session that waits for one of its rows waits for that same lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+
+import msgspec
+import psycopg
+from psycopg.sql import Literal
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Xid
+from syncpoint.coordinator.participant import BlockedSession
+
+from ..connection.factory import ConnectionFactory
+from ..twophase.responses import DatabaseUnavailable, PostgresReply
+from .read_only_session import open_read_only, text_array
+
+QUERY_TIMEOUT = 5.0
+MAX_QUERY_LENGTH = 120
+MAX_HOLDERS_SHOWN = 2
+
+Execute = Callable[[bytes], Awaitable[PostgresReply]]
+
+_SAME_LOCK_TARGET = """
+    (held.locktype, held.database, held.relation, held.page, held.tuple,
+     held.transactionid, held.classid, held.objid, held.objsubid)
+    IS NOT DISTINCT FROM
+    (waiter.locktype, waiter.database, waiter.relation, waiter.page, waiter.tuple,
+     waiter.transactionid, waiter.classid, waiter.objid, waiter.objsubid)"""
+
+# `waitstart` exists from version 14; before that the statement's age is used.
+_WAITING_SESSIONS = (
+    """
+WITH locks AS MATERIALIZED (SELECT * FROM pg_locks),
+branches AS (
+    SELECT prepared.gid, own.virtualtransaction
+    FROM pg_prepared_xacts AS prepared JOIN locks AS own
+    ON own.locktype = 'transactionid' AND own.transactionid = prepared.transaction
+    AND own.granted AND own.pid IS NULL
+    WHERE prepared.database = current_database() AND prepared.gid = ANY ({gids})
+)
+SELECT waiter.pid AS session,
+       waiter.mode,
+       pg_blocking_pids(waiter.pid) AS blockers,
+       extract(epoch FROM clock_timestamp() - coalesce(
+           (to_jsonb(waiter) ->> 'waitstart')::timestamptz, activity.query_start))::float8
+           AS seconds,
+       coalesce(activity.query, '') AS query,
+       ARRAY(
+           SELECT ARRAY[branches.gid, held.mode]
+           FROM branches JOIN locks AS held USING (virtualtransaction)
+           WHERE held.granted AND held.pid IS NULL AND """
+    + _SAME_LOCK_TARGET
+    + """
+       ) AS held
+FROM locks AS waiter LEFT JOIN pg_stat_activity AS activity USING (pid)
+WHERE NOT waiter.granted AND waiter.pid IS NOT NULL
+"""
+)
+
+# The sessions at the head of a session's wait chain; pid 0 is a prepared transaction.
+_ROOT_BLOCKERS = """
+WITH RECURSIVE line(pid) AS (
+    SELECT pid FROM pg_stat_activity WHERE {which}
+    UNION SELECT unnest(pg_blocking_pids(pid)) FROM line WHERE pid <> 0
+)
+SELECT pid, application_name, state,
+       extract(epoch FROM clock_timestamp() - xact_start)::integer, query
+FROM line LEFT JOIN pg_stat_activity USING (pid)
+WHERE NOT EXISTS (SELECT FROM pg_locks WHERE pg_locks.pid = line.pid AND NOT granted)
+AND line.pid NOT IN (SELECT pid FROM pg_stat_activity WHERE {which})
+"""
+
+_PREPARED_BLOCKERS = (
+    """
+WITH RECURSIVE locks AS MATERIALIZED (SELECT * FROM pg_locks),
+line(pid) AS (
+    SELECT pid FROM pg_stat_activity WHERE {which}
+    UNION SELECT unnest(pg_blocking_pids(pid)) FROM line WHERE pid <> 0
+)
+SELECT DISTINCT gid, extract(epoch FROM clock_timestamp() - prepared)::integer,
+       held.mode, waiter.mode
+FROM line JOIN locks AS waiter USING (pid)
+JOIN locks AS held ON held.granted AND held.pid IS NULL AND """
+    + _SAME_LOCK_TARGET
+    + """
+JOIN locks AS own ON own.virtualtransaction = held.virtualtransaction AND own.granted
+    AND own.locktype = 'transactionid' AND own.pid IS NULL
+JOIN pg_prepared_xacts AS branch ON branch.transaction = own.transactionid
+WHERE NOT waiter.granted
+"""
+)
+
+_HIDDEN = "<insufficient privilege>"
+_HIDDEN_NOTE = "its query is shown to its own role, to pg_read_all_stats and to superusers"
+
+# PostgreSQL's lock conflict table: each string lists the indexes of the conflicting modes.
+_MODES = (
+    "AccessShareLock",
+    "RowShareLock",
+    "RowExclusiveLock",
+    "ShareUpdateExclusiveLock",
+    "ShareLock",
+    "ShareRowExclusiveLock",
+    "ExclusiveLock",
+    "AccessExclusiveLock",
+)
+_CONFLICTS = ("7", "67", "4567", "34567", "23567", "234567", "1234567", "01234567")
+
+
+class LockWaitRow(msgspec.Struct, frozen=True):
+    """A session that waits for a lock; `held` lists branches' locks on the same object."""
+
+    session: int
+    mode: str
+    blockers: Sequence[int]
+    seconds: float | None
+    query: str
+    held: Sequence[tuple[str, str]] = ()
+
+
+async def find_blocked_sessions(
+    name: str, factory: ConnectionFactory, branches: Collection[Branch]
+) -> list[BlockedSession]:
+    """List the sessions that the branches block, or raise `DatabaseUnavailable`."""
+    gids = {str(branch.xid): branch.id for branch in branches}
+    try:
+        async with asyncio.timeout(QUERY_TIMEOUT), open_read_only(factory) as reader:
+            queue = await reader.fetch(_WAITING_SESSIONS.format(gids=text_array(gids)), LockWaitRow)
+    except (psycopg.Error, DatabaseUnavailable, ConfigurationError) as error:
+        reason = factory.dsn.redact(str(error))
+        raise DatabaseUnavailable(
+            f"could not list the waiting sessions of {name}: {reason}"
+        ) from error
+    except TimeoutError as error:
+        raise DatabaseUnavailable(f"{name} does not respond") from error
+    waiters = [waiter for gid, branch in gids.items() for waiter in _blocked_by(queue, gid, branch)]
+    return sorted(waiters, key=lambda row: -(row.seconds or 0))
+
+
+def _blocked_by(
+    queue: Sequence[LockWaitRow], gid: str, branch: BranchId
+) -> Iterator[BlockedSession]:
+    """Yield the sessions that the branch blocks, directly or transitively."""
+    frontier: Mapping[int, int | None] = {row.session: None for row in queue if _blocks(gid, row)}
+    blocker_by_session: dict[int, int | None] = {}
+    while frontier:
+        blocker_by_session |= frontier
+        frontier = {
+            row.session: next(b for b in row.blockers if b in frontier)
+            for row in queue
+            if row.session not in blocker_by_session and frontier.keys() & set(row.blockers)
+        }
+    for row in queue:
+        if row.session in blocker_by_session:
+            hidden = row.query == _HIDDEN
+            yield BlockedSession(
+                branch,
+                row.session,
+                row.seconds,
+                "" if hidden else _shorten(row.query),
+                blocker_by_session[row.session],
+                _HIDDEN_NOTE if hidden else "",
+            )
+
+
+def _blocks(gid: str, waiter: LockWaitRow) -> bool:
+    return any(holder == gid and _modes_conflict(mode, waiter.mode) for holder, mode in waiter.held)
+
+
+def _modes_conflict(held: str, requested: str) -> bool:
+    if held not in _MODES or requested not in _MODES:
+        return False  # a predicate lock, which never blocks
+    return str(_MODES.index(requested)) in _CONFLICTS[_MODES.index(held)]
+
+
+def _shorten(query: str) -> str:
+    line = one_line(query)
+    return line if len(line) <= MAX_QUERY_LENGTH else line[: MAX_QUERY_LENGTH - 1] + "…"
+
+
+async def describe_wait(
+    name: str,
+    statement: str,
+    process_id: int | None,
+    execute: Execute,
+    seconds: float,
+    transactions_by_pid: Mapping[str, TransactionId],
+) -> str:
+    """Explain in one sentence why a statement is still running, within `seconds`.
+
+    `process_id` is None behind a pooler. The backend is then found by the statement's text, and a
+    blocker is named only if it is unambiguous. `transactions_by_pid` has this process's
+    transactions.
+    """
+    text = _shorten(statement)
+    running = f"{name} was still running `{text}`"
+    condition = f"pid = {process_id}" if process_id else _match_by_text(statement)
+    try:
+        async with asyncio.timeout(seconds):
+            holders = await _describe_blockers(execute, condition, transactions_by_pid)
+    except TimeoutError:
+        return f"{running}, and the cause could not be read in time"
+    except TransactionError as error:
+        return f"{running} ({error})"
+    if not holders or (process_id is None and len(holders) > 1):
+        return running
+    return (
+        f"{name} waited for a lock in `{text}`, held by {' and '.join(holders[:MAX_HOLDERS_SHOWN])}"
+    )
+
+
+async def _describe_blockers(
+    execute: Execute, condition: str, transactions_by_pid: Mapping[str, TransactionId]
+) -> list[str]:
+    roots = await _fetch_rows(execute, _ROOT_BLOCKERS, condition)
+    blockers = [_describe_session(transactions_by_pid, *row) for row in roots if row[0] != "0"]
+    if len(blockers) < len(roots):
+        branches = await _fetch_rows(execute, _PREPARED_BLOCKERS, condition)
+        blockers += [
+            _describe_prepared(gid, age) for gid, age, *modes in branches if _modes_conflict(*modes)
+        ]
+    return blockers
+
+
+async def _fetch_rows(execute: Execute, query: str, condition: str) -> list[list[str]]:
+    reply = await execute(query.format(which=condition).encode())
+    return [["" if value is None else value for value in row] for row in reply.rows]
+
+
+def _match_by_text(statement: str) -> str:
+    start = re.split(r"[%$]", statement, maxsplit=1)[0][:1000]
+    return (
+        "usename = session_user AND wait_event_type = 'Lock' AND pid <> pg_backend_pid() "
+        f"AND starts_with(query, {Literal(start).as_string(None)})"
+    )
+
+
+def _describe_session(
+    transactions_by_pid: Mapping[str, TransactionId],
+    pid: str,
+    application: str,
+    state: str,
+    seconds: str,
+    query: str,
+) -> str:
+    details = (
+        [f"transaction {transactions_by_pid[pid]} of this process"]
+        if pid in transactions_by_pid
+        else []
+    )
+    if application:
+        details.append(f"application {one_line(application)}")
+    if state:
+        details += [f"{state}, begun {seconds or 0} s ago", f"last statement `{_shorten(query)}`"]
+    else:
+        details.append(_HIDDEN_NOTE)
+    return f"session {pid} ({'; '.join(details)})"
+
+
+def _describe_prepared(gid: str, seconds: str) -> str:
+    xid = Xid.parse(gid)
+    if xid is None:
+        return (
+            f"the prepared transaction {gid!r}, {seconds} s old, which only COMMIT PREPARED or "
+            "ROLLBACK PREPARED ends"
+        )
+    return (
+        f"transaction {xid.transaction}, prepared {seconds} s ago as {gid!r}: `syncpoint show "
+        f"{xid.transaction}` tells why it has not ended"
+    )

@@ -1,0 +1,79 @@
+"""A read-only session for `check` and `show`, connected as the participant connects.
+
+Each result is fetched as one JSON text. That makes it independent of the adapters that the user has
+registered, and tolerant of names from databases with other encodings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+import msgspec
+from psycopg import BaseConnection
+
+from ..connection.factory import ConnectionFactory
+from ..connection.server_connection import ServerConnection
+from ..twophase.responses import DatabaseUnavailable, PostgresReply
+
+_T = TypeVar("_T")
+
+
+class QueryFailed(DatabaseUnavailable):
+    """The server rejected a diagnostic query, or the connection was lost."""
+
+    def __init__(self, reply: PostgresReply) -> None:
+        super().__init__(str(reply))
+        self.sqlstate = reply.sqlstate
+
+
+class ReadOnlySession:
+    """A session that runs queries in a read-only transaction."""
+
+    def __init__(self, raw: BaseConnection[object]) -> None:
+        self._session = ServerConnection(raw)
+        self.version: int = raw.pgconn.server_version
+        self.process_id: int = raw.pgconn.backend_pid
+        """The process id reported at connection time; a pooler makes one up."""
+        # A SQL_ASCII database refuses to send invalid UTF-8 to a UTF8 client.
+        is_sql_ascii = raw.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII"
+        self._encoding = "SQL_ASCII" if is_sql_ascii else "UTF8"
+
+    async def begin(self) -> None:
+        modes = "ISOLATION LEVEL READ COMMITTED, READ ONLY"
+        await self._send(f"BEGIN {modes}; SET LOCAL client_encoding = '{self._encoding}'")
+
+    async def end(self) -> None:
+        await self._send("COMMIT")
+
+    async def fetch(self, query: str, row_type: type[_T]) -> list[_T]:
+        """Run a SELECT and convert each row to `row_type`; raise `QueryFailed` on error."""
+        reply = await self._send(f"SELECT coalesce(json_agg(found), '[]') FROM ({query}) AS found")
+        rows = msgspec.json.decode(reply.rows[0][0] or "[]")
+        return [msgspec.convert(row, row_type) for row in rows]
+
+    async def _send(self, statement: str) -> PostgresReply:
+        reply = await self._session.execute(statement.encode())
+        if not reply.succeeded:
+            raise QueryFailed(reply)
+        return reply
+
+    def close(self) -> None:
+        self._session.close()
+
+
+@asynccontextmanager
+async def open_read_only(factory: ConnectionFactory) -> AsyncIterator[ReadOnlySession]:
+    """Yield a session in a read-only transaction. Connection errors propagate."""
+    reader = ReadOnlySession(await factory.connect_raw())
+    try:
+        await reader.begin()
+        yield reader
+    finally:
+        reader.close()
+
+
+def text_array(texts: Iterable[str]) -> str:
+    """Build a text[] literal without escaping; pass only catalog names or branch ids."""
+    return "ARRAY[" + ", ".join(f"'{text}'" for text in texts) + "]::text[]"

@@ -1,0 +1,254 @@
+"""Fencing-token checks at the start of a branch; the SQL is in `fence_table`.
+
+The check is an ordinary statement of the branch, so its lock waits are diagnosed and the deadline
+applies. While it is blocked by a previous lock holder, that holder's transaction is aborted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LockLost,
+    TransactionAborted,
+    TransactionError,
+)
+from syncpoint.coordinator.locks.lock import LockHandle
+from syncpoint.coordinator.model import HeldLock, Xid
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.scope import (
+    BlockingTransactionScope,
+    TransactionOptions,
+    TransactionScope,
+)
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from . import fence_table
+from .fence_table import TABLE, FenceTables
+from .managed.base import is_transient
+from .twophase.responses import DatabaseUnavailable, is_configuration_error
+
+if TYPE_CHECKING:
+    from .participant import PostgreSQL
+    from .resource_manager import PostgresResourceManager, _Enlistment
+
+TABLES_CACHE_SECONDS = 5.0
+EVICTION_INTERVAL_SECONDS = 0.25
+PURGE_INTERVAL = 3600.0
+PURGE_BATCH_SIZE = 1000
+_SETUP_SQLSTATES = ("42P01", "42501")
+"""undefined_table and insufficient_privilege, which an operator must fix."""
+
+
+class PostgresFences:
+    """Fencing-token checks for one PostgreSQL participant."""
+
+    def __init__(self, name: str, get_manager: Callable[[], PostgresResourceManager]) -> None:
+        self._name = name
+        self._get_manager = get_manager
+        self._cached_tables: tuple[PostgresResourceManager, FenceTables] | None = None
+        self._cached_at = 0.0
+        self._purged_at = float("-inf")
+        self._purge_task: asyncio.Task[None] | None = None
+
+    async def create(self) -> bool:
+        """Create the table, unless the database has one for this role; return whether it did."""
+        if await self._exists():
+            return False
+        try:
+            await self._execute(fence_table.CREATE)
+        except DatabaseUnavailable:
+            if await self._exists():  # IF NOT EXISTS fails when it races with another CREATE
+                return False
+            raise
+        return True
+
+    async def _exists(self) -> bool:
+        tables = await self._find_tables()
+        return bool(tables.usable or tables.is_on_search_path)
+
+    async def check_tokens(
+        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+    ) -> None:
+        """Check the tokens of all locks that the branch has not checked yet; on the event loop.
+
+        Raises:
+            LockLost: The database has seen a later token. The transaction becomes rollback-only.
+            TransactionError: The branch was used before the lock was named.
+        """
+        async with entry.lock:
+            for required, held in self._unchecked_locks(transaction, entry, lock):
+                tables = await self._get_tables(transaction)
+                managed: Any = entry.managed
+                with self._translate_errors(tables), self._evicting(transaction, held):
+                    counts = [
+                        (await psycopg.AsyncCursor(managed).execute(statement)).rowcount
+                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
+                    ]
+                self._record_check(transaction, entry, required, held, min(counts))
+
+    def check_tokens_blocking(
+        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+    ) -> None:
+        """Check the tokens for a synchronous transaction; called in its thread."""
+        with entry.thread_lock:
+            for required, held in self._unchecked_locks(transaction, entry, lock):
+                tables = transaction.run(self._get_tables(transaction))
+                managed: Any = entry.managed
+                with self._translate_errors(tables), self._evicting(transaction, held):
+                    counts = [
+                        psycopg.Cursor(managed).execute(statement).rowcount
+                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
+                    ]
+                self._record_check(transaction, entry, required, held, min(counts))
+
+    @contextmanager
+    def _evicting(self, transaction: GlobalTransaction, held: Sequence[HeldLock]) -> Iterator[None]:
+        """Abort previous holders' transactions while the block runs. Thread-safe."""
+        eviction = asyncio.run_coroutine_threadsafe(
+            self._evict(transaction, held), transaction.loop
+        )
+        try:
+            yield
+        finally:
+            eviction.cancel()
+
+    async def _evict(self, transaction: GlobalTransaction, held: Sequence[HeldLock]) -> None:
+        while not transaction.is_over:
+            await asyncio.sleep(EVICTION_INTERVAL_SECONDS)
+            # A session that this role may not terminate ends by its own idle timeout.
+            with suppress(TransactionError, psycopg.Error):
+                for gid, _ in await self._execute(fence_table.evict_previous_holders_sql(held)):
+                    if xid := Xid.parse(gid or ""):
+                        await transaction.abort_former_holder(xid)
+
+    def _unchecked_locks(
+        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+    ) -> Iterator[tuple[LockHandle, Sequence[HeldLock]]]:
+        required = [*transaction.guarding, *([] if lock is None else [lock])]
+        for candidate in dict.fromkeys(required):
+            if candidate in entry.checked_locks:
+                continue
+            if entry.is_used:
+                raise TransactionError(
+                    f"{self._name} was used in this transaction before the lock was named, and "
+                    "what was read there may be outdated: give lock=... to its first connection() "
+                    "or session(), and take several names with one coordinator.lock(...)"
+                )
+            try:
+                yield candidate, candidate.held
+            except LockLost as lost:
+                transaction.doom_by_lock(lost)
+                raise
+
+    def _record_check(
+        self,
+        transaction: GlobalTransaction,
+        entry: _Enlistment,
+        lock: LockHandle,
+        held: Sequence[HeldLock],
+        rows: int,
+    ) -> None:
+        if rows != len(held):
+            names = ", ".join(repr(held_lock.name) for held_lock in held)
+            lost = lock.lose(held[0].name, f"{self._name} has seen a later holder of {names}")
+            transaction.doom_by_lock(lost)
+            raise lost
+        entry.checked_locks.add(lock)
+        transaction.name_lock(lock, compared_by=self._name)
+
+    @contextmanager
+    def _translate_errors(self, tables: FenceTables) -> Iterator[None]:
+        try:
+            yield
+        except psycopg.Error as error:
+            if error.sqlstate in _SETUP_SQLSTATES:
+                self._cached_tables = None
+                if len(tables.usable) > 1:
+                    reason = f"the fence tables of {self._name} have changed: {error}"
+                    raise TransactionAborted(reason, retryable=True) from error
+                raise ConfigurationError(self._missing_table_message()) from error
+            if is_transient(error):
+                reason = f"the fencing check on {self._name} failed temporarily: {error}"
+                raise TransactionAborted(reason, retryable=True) from error
+            raise
+
+    # Table lookup and retention.
+
+    async def _get_tables(self, transaction: GlobalTransaction) -> FenceTables:
+        """Return the database's fence tables, and delete their old rows from time to time.
+
+        The result is cached only briefly: another service may create a table at any time.
+        """
+        manager = self._get_manager()
+        now, cached = manager.loop.time(), self._cached_tables
+        if (
+            cached is None
+            or cached[0] is not manager
+            or now > self._cached_at + TABLES_CACHE_SECONDS
+        ):
+            tables = await self._find_tables()
+            if not tables.usable:
+                raise ConfigurationError(self._missing_table_message())
+            self._cached_tables, self._cached_at = (manager, tables), now
+        else:
+            tables = cached[1]
+        if now >= self._purged_at + PURGE_INTERVAL:
+            self._purged_at = now
+            purge = self._purge(tables.usable, transaction.keys_kept_since_ms)
+            self._purge_task = manager.loop.create_task(purge)
+        return tables
+
+    async def _find_tables(self) -> FenceTables:
+        return FenceTables.from_rows(await self._execute(fence_table.FIND))
+
+    def _missing_table_message(self) -> str:
+        return (
+            f"{self._name} has no table {TABLE} that this role may write, in which it compares the "
+            f"tokens of locks. Fix: create it with `syncpoint locks create {self._name}`"
+        )
+
+    async def _execute(self, statement: str) -> Sequence[Sequence[str | None]]:
+        reply = await self._get_manager().completer.execute(statement.encode())
+        if reply.succeeded:
+            return reply.rows
+        if is_configuration_error(reply.sqlstate):
+            raise ConfigurationError(f"{self._missing_table_message()}: {reply}")
+        raise DatabaseUnavailable(f"fence table query on {self._name} failed: {reply}")
+
+    async def _purge(self, tables: Sequence[str], before: int) -> None:
+        for table in tables:
+            with suppress(TransactionError):  # the next purge catches up
+                await self._execute(fence_table.purge_sql(table, before, PURGE_BATCH_SIZE))
+
+
+@asynccontextmanager
+async def fenced(
+    participant: PostgreSQL, lock: LockHandle
+) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
+    """Run the block in a local transaction that first checks the lock's fencing token."""
+    async with TransactionScope(lock.coordinator.engine, _scope_options(participant, lock)):
+        yield await participant.connection(lock=lock)
+
+
+@contextmanager
+def fenced_blocking(participant: PostgreSQL, lock: LockHandle) -> Iterator[psycopg.Connection[Any]]:
+    """Run the block in a synchronous local transaction that first checks the fencing token."""
+    with BlockingTransactionScope(lock.coordinator.blocking, _scope_options(participant, lock)):
+        yield participant.blocking.connection(lock=lock)
+
+
+def _scope_options(participant: PostgreSQL, lock: LockHandle) -> TransactionOptions:
+    caller = f"{participant.name}.fenced()"
+    if active_transaction() is not None:
+        raise TransactionError(
+            f"{caller} starts its own transaction, but another one is active: use "
+            f"{participant.name}.connection(lock=lock)"
+        )
+    return TransactionOptions(timeout=lock.coordinator.settings.timeout, description=caller)

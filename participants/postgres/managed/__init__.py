@@ -1,0 +1,1 @@
+"""Connections that user code holds during a global transaction."""

@@ -1,0 +1,386 @@
+"""Base class of managed connections: psycopg connections that last for one transaction.
+
+Each transaction gets a new connection object over a reused server session, so that a stale object
+and its cursors can be rejected afterwards. All of psycopg's I/O passes through `wait`, where that
+check is made.
+
+The event loop may invalidate a connection while its user is running a statement, even in another
+thread. `_guard` makes each of these state changes atomic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import threading
+import weakref
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import msgspec
+import psycopg
+from psycopg import BaseConnection
+from psycopg.abc import PQGen
+from psycopg.adapt import AdaptersMap
+from psycopg.pq import ConnStatus, PipelineStatus, TransactionStatus
+from psycopg.pq.abc import PGcancelConn
+from psycopg.rows import Row
+
+from syncpoint.coordinator.engine.limiter import ConcurrencySlot
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.model import Xid
+from syncpoint.coordinator.runtime import fork
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_branch
+from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker
+
+from ..connection import psycopg_compat
+from ..connection.exchanges import send_cancel_request
+from ..connection.psycopg_objects import copy_factories
+from ..connection.server_connection import ServerConnection
+from ..connection.statement_tracking import RunningStatement, StatementCache
+from ..twophase.responses import IN_FAILED_TRANSACTION, is_retryable
+from ..twophase.statements import has_written
+
+logger = logging.getLogger("syncpoint.postgres")
+
+CANCEL_TIMEOUT = 5.0
+DEADLINE_PASSED = "the transaction's deadline has passed"
+NOT_CANCELLED = "the running statement on %s was not cancelled: %s"
+_cancel_tasks: set[asyncio.Task[None]] = set()
+
+
+class BranchContext(msgspec.Struct, frozen=True):
+    """The branch and the deadlines of a managed connection, with times on the clock of `loop`.
+
+    `wait_deadline` limits waits for resources that other transactions hold.
+    """
+
+    participant: str
+    xid: Xid
+    deadline: float
+    wait_deadline: float
+    loop: asyncio.AbstractEventLoop
+    admission: ConcurrencySlot | None = None
+    handed_out: AwaitTracker | None = None
+    """Tracks the awaitables returned to an asynchronous user, to detect a missing `await`."""
+
+    @property
+    def seconds_left(self) -> float:
+        return self.deadline - self.loop.time()
+
+    def log(self, event: str, message: str, **fields: Any) -> None:
+        """Log a debug event about the branch; `fields` also fill in the message. Thread-safe."""
+        log_branch(logger, logging.DEBUG, self.participant, self.xid, event, message, **fields)
+
+
+class BaseManagedConnection(BaseConnection[Row]):
+    """State and checks shared by the synchronous and asynchronous managed connections."""
+
+    lock: Any
+    """psycopg's lock, which serializes the connection's statements."""
+
+    def __init__(self, session: ServerConnection, terms: BranchContext) -> None:
+        super().__init__(session.pgconn)
+        self._session = session
+        self._own_adapters: AdaptersMap | None = None
+        # Autocommit stays off, so that statements after a raw COMMIT are rolled back too.
+        copy_factories(session.raw, self)
+        session.statement_cache.share_with(session.raw, self)
+        self.terms = terms
+        self.failure = ""
+        """The last statement error, used to explain a no vote."""
+        self.failure_is_retryable = False
+        self.rollback_reason = ""
+        """Why the branch must not commit even if the server would allow it; empty otherwise."""
+        self.has_changed_modes = False
+        """True if a SET may have changed the transaction's modes."""
+        self.has_written = False
+        """True if the branch is known to have an xid. False proves nothing."""
+        self._latest_cursor: weakref.ref[Any] | None = None
+        self._process = fork.number
+        self._guard = threading.Lock()
+        self._end_reason = ""
+        self._lost = False
+        self._waiting = 0
+        self._running = RunningStatement()
+
+    @property
+    def adapters(self) -> AdaptersMap:
+        """A copy of the session's adapters, so that registrations end with the transaction."""
+        if self._own_adapters is None:
+            session = self._session
+            template = session.raw.adapters if session.is_customized else psycopg.adapters
+            self._own_adapters = AdaptersMap(template)
+        return self._own_adapters
+
+    @property
+    def prepare_threshold(self) -> int | None:
+        """As in psycopg, but always None if the session's statement cache cannot be used."""
+        return super().prepare_threshold
+
+    @prepare_threshold.setter
+    def prepare_threshold(self, value: int | None) -> None:
+        # A private cache would reuse the statement names of earlier transactions.
+        inherited: Any = BaseConnection.prepare_threshold
+        inherited.fset(self, value if self.can_prepare else None)
+
+    @property
+    def can_prepare(self) -> bool:
+        """True if psycopg may prepare statements during this transaction."""
+        return self._session.statement_cache.is_shared
+
+    @property
+    def statement(self) -> str:
+        """The text of the running statement, without its values; empty if there is none."""
+        return self._running.text if self._waiting else ""
+
+    @property
+    def is_busy(self) -> bool:
+        """True while a statement, COPY, stream or pipeline is in progress."""
+        return (
+            self._waiting > 0
+            or self.lock.locked()
+            or self.pgconn.pipeline_status != PipelineStatus.OFF
+            or self.pgconn.transaction_status == TransactionStatus.ACTIVE
+        )
+
+    @property
+    def is_lost(self) -> bool:
+        return self._lost or self.pgconn.status != ConnStatus.OK
+
+    @property
+    def is_usable(self) -> bool:
+        """True if a statement would be accepted now."""
+        terms = self.terms
+        return (
+            not self._end_reason
+            and not self.is_lost
+            and terms.deadline > terms.loop.time()
+            and self._process == fork.number
+        )
+
+    @property
+    def closed(self) -> bool:
+        """True once the transaction is over, though the session may serve others."""
+        return bool(self._end_reason) or super().closed
+
+    def mark_rollback_only(self, reason: str) -> None:
+        """Make the branch vote no. Only the first reason is kept."""
+        self.rollback_reason = self.rollback_reason or reason
+
+    def _track_cursor(self, cursor: Any) -> Any:
+        """Remember the cursor, whose command tags show whether the branch has written."""
+        self._latest_cursor = weakref.ref(cursor)
+        return cursor
+
+    def _record_command_tag(self) -> None:
+        cursor = None if self.has_written or self._latest_cursor is None else self._latest_cursor()
+        if cursor is not None and (tag := cursor.statusmessage):
+            self.has_written = has_written(tag)
+            self.has_changed_modes |= tag == "SET"  # SET TRANSACTION must precede the first query
+
+    def end(self, reason: str) -> bool:
+        """Reject all further use, without touching the server session.
+
+        Returns:
+            True if the session was idle and is still connected.
+        """
+        with self._guard:
+            was_idle = not self.is_busy and not self.is_lost
+            if not self._end_reason:
+                self._end_reason = reason
+                self._on_end()
+        return was_idle
+
+    def abandon(self, reason: str) -> None:
+        """Invalidate the connection and close its session without waiting.
+
+        A caller that is waiting for a response wakes with `TransactionError`. The running statement
+        is cancelled on the server in the background.
+        """
+        with self._guard:
+            if self._lost:
+                return
+            self._end_reason = reason
+            self._lost = True
+            request = _start_cancel_request(self)
+            if self._waiting:
+                # The libpq object must outlive the waiter's use of it, even if the connection is
+                # already broken. Shutting down the socket wakes the waiter.
+                self._session.close_deferred = True
+                with suppress(OSError, psycopg.OperationalError):
+                    self._shut_down()
+            else:
+                self._session.close_socket()
+            self._on_end()
+        self.terms.log("connection-lost", "the connection to %s is closed: %s", reason=reason)
+        if request is not None:
+            _send_in_background(request, self.terms)
+
+    def __del__(self, *_: object) -> None:
+        """Do nothing: the session outlives this object, so psycopg must not warn about it."""
+
+    def cancel(self) -> None:
+        """Cancel the running statement, unless the session may now be another transaction's."""
+        self._check_usable()
+        super().cancel()
+
+    def _shut_down(self) -> None:
+        """Shut down the socket without closing the descriptor that a waiter is polling."""
+        with socket.socket(fileno=os.dup(self.pgconn.socket)) as stream:
+            stream.shutdown(socket.SHUT_RDWR)
+
+    def _on_end(self) -> None:
+        """Remove this connection's handlers, because the session will be reused."""
+        self.pgconn.notice_handler = None
+        self.pgconn.notify_handler = None
+
+    # Hooks around each exchange.
+
+    def _begin_exchange(self, gen: PQGen[Any]) -> None:
+        """Start an exchange or raise. If this returns, `_end_exchange` must follow."""
+        cursor, query, parameters, is_copy = psycopg_compat.describe_exchange(gen)
+        with self._guard:
+            usable = self.is_usable
+            if usable:
+                if query is not None:
+                    self._session.statement_cache.record(query, parameters)
+                in_pipeline = self.pgconn.pipeline_status != PipelineStatus.OFF
+                display_text = "COPY" if is_copy and parameters else query
+                self._running.record(cursor, display_text, in_pipeline=in_pipeline)
+                self._waiting += 1
+        if not usable:
+            gen.close()
+            self._check_usable()
+        if self.terms.admission is not None:
+            self.terms.admission.busy()
+
+    def _end_exchange(self) -> None:
+        if self.terms.admission is not None:
+            self.terms.admission.idle()
+        with self._guard:
+            self._waiting -= 1
+            if self._lost and not self._waiting:
+                self._session.close_socket()
+
+    def _record_failure(self, error: psycopg.Error) -> None:
+        """Record a statement's error; raise `TransactionError` if the connection was ended."""
+        if self._end_reason:
+            raise self._unusable_error() from error
+        if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
+            return  # it only refers to the earlier error
+        self.terms.log(
+            "statement-failed", "a statement on %s failed: %s", error=describe_error_type(error)
+        )
+        self._session.statement_cache.forget_texts()
+        if is_stale_plan_error(error):
+            StatementCache.invalidate_all()
+        self.failure = str(error)
+        self.failure_is_retryable = is_transient(error)
+
+    def _record_cancellation(self) -> None:
+        self.failure, self.failure_is_retryable = "a statement was cancelled", True
+
+    def _check_usable(self) -> None:
+        if self.is_usable:
+            return
+        if self._process != fork.number:
+            raise TransactionError(
+                "this connection belongs to the process that forked this one: open a coordinator "
+                "here, and begin a transaction of its own"
+            )
+        if not self._end_reason and self.terms.seconds_left <= 0:
+            self.abandon(DEADLINE_PASSED)
+        if self._end_reason:
+            raise self._unusable_error()
+        # The connection broke: raise the error type that psycopg would.
+        self.failure = self.failure or "the connection was lost"
+        self.failure_is_retryable = True
+        raise psycopg.OperationalError(f"the connection to {self.terms.participant} is lost")
+
+    def _unusable_error(self) -> TransactionError:
+        return TransactionError(
+            f"this connection to {self.terms.participant} cannot be used any more: "
+            f"{self._end_reason}. "
+            "Ask for a new one, with `participant.connection()`, inside a running transaction"
+        )
+
+
+def is_transient(error: psycopg.Error) -> bool:
+    """Return True if a retry may succeed: the connection was lost or the error is retryable."""
+    lost = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
+    return lost or is_stale_plan_error(error) or is_retryable(error.sqlstate or "")
+
+
+FORBIDDEN_METHOD_HINTS = {
+    "commit": "returning from the transactional function commits",
+    "rollback": "raise an exception, or use `with connection.transaction()` for a savepoint",
+    "close": "it is released when the transaction ends",
+    "set_autocommit": "use a connection of your own for work outside the transaction",
+    "tpc_begin": "this transaction does its two-phase commit by itself",
+    "tpc_prepare": "this transaction does its two-phase commit by itself",
+    "tpc_commit": "this transaction does its two-phase commit by itself",
+    "tpc_rollback": "this transaction does its two-phase commit by itself",
+}
+"""Methods that a connection in a global transaction rejects, and what to do instead."""
+
+
+def reject_method(method: str, *_: object, **__: object) -> NoReturn:
+    """Raise `TransactionError` for a method that would end the transaction or the session."""
+    raise TransactionError(forbidden_method_message(method))
+
+
+def forbidden_method_message(method: str) -> str:
+    return (
+        f"{method}() on a connection of a global transaction is not possible: "
+        f"{FORBIDDEN_METHOD_HINTS[method]}"
+    )
+
+
+def reject_autocommit(value: bool) -> None:
+    """Reject enabling autocommit. SQLAlchemy calls the setter with each isolation level."""
+    if value:
+        raise TransactionError(
+            "isolation level AUTOCOMMIT is not possible in a global transaction: use an engine of "
+            "your own for work outside of it"
+        )
+
+
+def _start_cancel_request(managed: BaseManagedConnection[Any]) -> PGcancelConn | None:
+    """Start a cancel request; return None if no statement is running or the request fails."""
+    if managed.pgconn.transaction_status != TransactionStatus.ACTIVE:
+        return None
+    try:
+        request = managed.pgconn.cancel_conn()
+        request.start()
+    except (psycopg.Error, AttributeError) as error:
+        managed.terms.log("not-cancelled", NOT_CANCELLED, error=str(error))
+        return None
+    return request
+
+
+def _send_in_background(request: PGcancelConn, terms: BranchContext) -> None:
+    """Complete a cancel request on the event loop, within `CANCEL_TIMEOUT`. Thread-safe."""
+    loop = terms.loop
+
+    async def send() -> None:
+        try:
+            async with asyncio.timeout(CANCEL_TIMEOUT):
+                await send_cancel_request(request)
+        except (psycopg.Error, TimeoutError) as error:
+            terms.log("not-cancelled", NOT_CANCELLED, error=str(error) or "timeout expired")
+
+    def begin() -> None:
+        task = loop.create_task(send())
+        _cancel_tasks.add(task)
+        task.add_done_callback(_cancel_tasks.discard)
+
+    with suppress(RuntimeError):  # this thread has no loop
+        if asyncio.get_running_loop() is loop:
+            begin()
+            return
+    with suppress(RuntimeError):  # the loop is closed, so it cannot be sent
+        loop.call_soon_threadsafe(begin)

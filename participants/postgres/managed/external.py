@@ -1,0 +1,389 @@
+"""Caller-owned connections that are passed to `enlist`, such as those of a framework's pool.
+
+During the transaction, the methods that would end it or close the session are shadowed on the
+object, and all I/O passes through a managed connection over the same session.
+
+The connection is restored before the transactional function returns to its caller. If the protocol
+still needs the session then, as after a cancellation, the user's object becomes a closed
+connection, which any pool replaces, and the protocol keeps the session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any
+
+from psycopg import AsyncConnection, Connection
+from psycopg.pq import ConnStatus, PGnotify, PipelineStatus, TransactionStatus
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.model import Outcome
+from syncpoint.coordinator.runtime import log_setup
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ..connection import psycopg_compat
+from ..connection.psycopg_objects import detach_session
+from ..connection.server_connection import ServerConnection
+from ..twophase import statements
+from ..twophase.branch import AnyManagedConnection
+from ..twophase.statements import PostgresServerInfo
+from .async_connection import ManagedAsyncConnection
+from .base import (
+    FORBIDDEN_METHOD_HINTS,
+    BaseManagedConnection,
+    forbidden_method_message,
+    reject_autocommit,
+    reject_method,
+)
+from .sync_connection import ManagedSyncConnection
+
+logger = logging.getLogger("syncpoint.postgres")
+
+RELEASE_TIMEOUT = 0.5
+"""Seconds that the owner waits for the protocol to release its connection."""
+BLOCK_ORDER_HINT = (
+    "If its block ends inside the transactional function, put the block around the function"
+)
+
+PsycopgConnection = AsyncConnection[Any] | Connection[Any]
+
+
+class ExternalConnection:
+    """The `SessionOwner` of a caller-owned connection.
+
+    `owner` names a framework, such as SQLAlchemy, that rolls back or closes the connection during
+    its own error handling. Those calls only mark the branch rollback-only, so that the original
+    error reaches the user.
+    """
+
+    login_role = b"SET LOCAL ROLE NONE"  # local, so the owner's role returns afterwards
+
+    def __init__(self, raw: PsycopgConnection, owner: str = "") -> None:
+        self.raw = raw
+        self._owner = owner
+        self._handlers = (raw.pgconn.notice_handler, raw.pgconn.notify_handler)
+        self._pending_notifications: list[PGnotify] = []
+        """Notifications that arrived with protocol replies, for `deliver_notifications`."""
+        self._is_pooled = psycopg_compat.belongs_to_pool(raw)
+        self._suspended_threshold: int | None = None
+        """The connection's `prepare_threshold`, while preparing is disabled for the branch."""
+        self._transaction: GlobalTransaction | None = None
+        self._shadowed: tuple[str, ...] = ()
+        self._is_discarded = False
+        """The framework has discarded the connection, so `restore` must close it."""
+        self._guard = threading.Lock()
+        self._is_in_use = False
+        """True while the protocol holds the session."""
+        self._is_restored = False
+        self._released: Future[None] = Future()
+
+    async def validate(
+        self, participant: str, expected: PostgresServerInfo, user: bytes
+    ) -> ServerConnection:
+        """Check that the connection can be enlisted and return its session.
+
+        No user statement may be running on it.
+
+        Raises:
+            TransactionError: The connection is not idle.
+            ConfigurationError: Its database or role differs from `expected` or `user`, so that
+                recovery could not complete its branch.
+        """
+        check_idle(participant, self.raw)
+        session = ServerConnection(self.raw)
+        session.set_handlers(self._handlers[0], self._pending_notifications.append)
+        self._is_in_use = True
+        try:
+            await session.identify()
+        except BaseException:
+            session.close()  # a late response must not be read by the owner
+            self.release(session)
+            raise
+        try:
+            self._check_target(participant, session.server_info, expected, user)
+        except ConfigurationError:
+            self.release(session)
+            raise
+        return session
+
+    def _check_target(
+        self,
+        participant: str,
+        actual: PostgresServerInfo,
+        expected: PostgresServerInfo,
+        user: bytes,
+    ) -> None:
+        actual_name = f"{actual.database!r} of the cluster {actual.system_identifier}"
+        expected_name = f"{expected.database!r} of the cluster {expected.system_identifier}"
+        if actual_name != expected_name:
+            raise ConfigurationError(
+                f"the connection leads to database {actual_name}, and participant "
+                f"{participant!r} is "
+                f"database {expected_name}: enlist it with the participant of its own database"
+            )
+        if actual.in_recovery:
+            raise ConfigurationError(
+                f"the connection leads to a standby of {participant!r}, where nothing can be "
+                "prepared: connect it to the primary"
+            )
+        if self.raw.pgconn.user != user:
+            raise ConfigurationError(
+                f"the connection belongs to the role {self.raw.pgconn.user.decode()!r}, and "
+                f"participant {participant!r} is {user.decode()!r}, which could not end its "
+                "branch after a crash: connect both as one role"
+            )
+
+    def attach(self, managed: AnyManagedConnection, transaction: GlobalTransaction) -> None:
+        """Route the connection's I/O through `managed` until the transaction ends."""
+        managed.lock = self.raw.lock
+        shadows = {
+            method: self._as_method(partial(reject_method, method))
+            for method in FORBIDDEN_METHOD_HINTS
+        }
+        if self._owner:
+            shadows |= self._framework_overrides(managed)
+        else:
+            shadows |= self._block_overrides(managed)
+        shadows["wait"] = managed.wait
+        with self._guard:
+            if self._is_restored:  # its thread was interrupted and has moved on
+                return
+            vars(self.raw).update(shadows)
+            self._shadowed = tuple(shadows)
+            if not managed.can_prepare:  # its statement cache could not be emptied after a rollback
+                self._suspended_threshold = self.raw.prepare_threshold
+                self.raw.prepare_threshold = None
+            self._restore_handlers()
+        self._transaction = transaction
+        restore = (
+            self._restore_after_end_blocking if transaction.blocking else self._restore_after_end
+        )
+        transaction.hooks.after_end.insert(0, restore)  # first: later hooks may use the connection
+
+    def release(self, session: ServerConnection) -> None:
+        """Take the session back from the protocol, and close it if its state is unknown."""
+        if not session.close_deferred:
+            session.channel.detach()
+        with self._guard:
+            self._is_in_use = False
+            if self._is_restored or not session.is_clean or self._may_return_to_pool_early:
+                session.close()
+                if session.close_deferred and not self._is_restored:
+                    detach_session(self.raw)
+            if not self._is_restored:
+                self._restore_handlers()
+            if not self._released.done():
+                self._released.set_result(None)
+
+    @property
+    def _may_return_to_pool_early(self) -> bool:
+        """True if the function may still return the connection to a pool, which would reuse it."""
+        return self._is_pooled and self._transaction is not None and not self._transaction.is_left
+
+    async def replace(self, session: ServerConnection) -> ServerConnection:
+        raise TransactionAborted(
+            "the enlisted connection was found dead when its branch began", retryable=True
+        )
+
+    async def _restore_after_end(self, _: Outcome) -> None:
+        try:
+            if not self._released.done():
+                released = asyncio.wrap_future(self._released)
+                await asyncio.wait({released}, timeout=RELEASE_TIMEOUT)
+        finally:
+            self.restore()
+
+    def _restore_after_end_blocking(self, _: Outcome) -> None:
+        try:
+            wait([self._released], RELEASE_TIMEOUT)
+        finally:
+            self.restore()
+
+    def restore(self) -> None:
+        """Return the connection to its owner; it appears closed if the protocol still needs it.
+
+        Called in the user's task or thread. Idempotent.
+        """
+        with self._guard:
+            if self._is_in_use and not self._is_restored:
+                detach_session(self.raw)
+                self._is_restored = True
+            for name in self._shadowed:
+                vars(self.raw).pop(name, None)
+            self._shadowed = ()
+            if self._suspended_threshold is not None:
+                self.raw.prepare_threshold = self._suspended_threshold
+                self._suspended_threshold = None
+            if self._is_discarded:
+                self.raw.pgconn.finish()
+        self.deliver_notifications()
+
+    def deliver_notifications(self) -> None:
+        """Pass pending notifications to the connection's handlers or its `notifies()` queue."""
+        handler = self._handlers[1]
+        notifications, self._pending_notifications[:] = self._pending_notifications[:], []
+        for notification in notifications:
+            try:
+                if handler is not None:
+                    handler(notification)
+            except Exception as error:  # there is no statement to raise it from
+                message = "a notification handler raised %s at %s"
+                kind, location = (
+                    log_setup.describe_error_type(error),
+                    log_setup.format_traceback_locations(error),
+                )
+                fields: dict[str, Any] = {"error": kind, "place": location}
+                log_setup.log_event(
+                    logger, logging.ERROR, "handler-failed", message, kind, location, **fields
+                )
+
+    def _restore_handlers(self) -> None:
+        """Reinstall the connection's own notice and notification handlers."""
+        if self.raw.pgconn.status == ConnStatus.OK:
+            self.raw.pgconn.notice_handler, self.raw.pgconn.notify_handler = self._handlers
+
+    def _framework_overrides(self, managed: Any) -> dict[str, Callable[..., Any]]:
+        """Return overrides for the methods that the framework calls on its own."""
+
+        def condemn(action: str) -> None:
+            reason = f"{managed.terms.participant} was {action} by {self._owner}"
+            managed.mark_rollback_only(
+                f"{reason}: {managed.failure}" if managed.failure else reason
+            )
+
+        def close() -> None:
+            self._is_discarded = True
+            condemn("given up")
+
+        return {
+            "rollback": self._as_method(partial(condemn, "rolled back")),
+            "close": self._as_method(close),
+            "set_autocommit": self._as_method(reject_autocommit),
+            "set_isolation_level": lambda value: managed.execute(
+                statements.set_isolation_level(value)
+            ),
+            "set_read_only": lambda value: managed.execute(statements.set_read_only(value)),
+            "set_deferrable": lambda value: managed.execute(statements.set_deferrable(value)),
+        }
+
+    def _block_overrides(self, managed: Any) -> dict[str, Callable[..., Any]]:
+        """Return overrides for a `with` block, of the connection or its pool, that ends too early.
+
+        An exception that leaves the block is the user's, and `close` must not mask it.
+        """
+
+        def commit() -> None:
+            raise TransactionError(f"{forbidden_method_message('commit')}. {BLOCK_ORDER_HINT}")
+
+        def close() -> None:
+            was_returned = self._is_pooled and not psycopg_compat.belongs_to_pool(self.raw)
+            if not was_returned and sys.exc_info()[0] is None:
+                reject_method("close")
+            managed.mark_rollback_only(
+                f"{managed.terms.participant} was closed too early. {BLOCK_ORDER_HINT}"
+            )
+            self.restore()
+
+        return {"commit": self._as_method(commit), "close": self._as_method(close)}
+
+    def _as_method(self, call: Callable[..., None]) -> Callable[..., Any]:
+        """Wrap a function as a coroutine function if the connection is asynchronous."""
+        if isinstance(self.raw, Connection):
+            return call
+
+        async def awaited(*args: object, **options: object) -> None:
+            call(*args, **options)
+
+        return awaited
+
+
+def check_idle(participant: str, raw: PsycopgConnection) -> None:
+    """Raise `TransactionError` unless the connection is open, idle and not enlisted."""
+    problem, fix = "", ""
+    if "wait" in vars(raw):
+        problem = "it is already enlisted in a transaction"
+        fix = "Give each transaction its own connection"
+    elif raw.closed:
+        problem, fix = "it is closed or broken", "Open a new one"
+    elif raw.pgconn.pipeline_status != PipelineStatus.OFF:
+        problem, fix = "it is in pipeline mode", "Leave the pipeline first"
+    elif raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+        problem, fix = "a statement is running on it", "Wait for it to finish"
+    elif raw.pgconn.transaction_status != TransactionStatus.IDLE:
+        problem = "it is a session with an open transaction, whose work would be left out"
+        fix = "Commit it, or enlist it before its first statement"
+    if problem:
+        raise enlist_error(participant, problem, fix)
+
+
+def enlist_error(participant: str, problem: str, fix: str) -> TransactionError:
+    return TransactionError(f"{participant} cannot use this connection: {problem}. {fix}")
+
+
+def managed_class_for(raw: object, *, blocking: bool) -> type[AnyManagedConnection]:
+    """Return the managed connection class for a connection; raise if it cannot be enlisted."""
+    if isinstance(raw, BaseManagedConnection):
+        raise TransactionError(
+            "this connection came from a participant and is already enlisted: just use it"
+        )
+    if isinstance(raw, Connection if blocking else AsyncConnection):
+        return ManagedSyncConnection if blocking else ManagedAsyncConnection
+    if isinstance(raw, AsyncConnection):
+        raise ConfigurationError(
+            "the connection is asynchronous: enlist it with `await participant.enlist(...)` in an "
+            "asynchronous function"
+        )
+    if isinstance(raw, Connection):
+        raise ConfigurationError(
+            "the connection is synchronous: enlist it with `participant.blocking.enlist(...)` in a "
+            "synchronous function"
+        )
+    raise ConfigurationError(
+        "enlist a connection of psycopg, or a connection or session of SQLAlchemy on psycopg, not "
+        f"a {type(raw).__module__}.{type(raw).__qualname__}"
+    )
+
+
+def is_sqlalchemy_object(value: object) -> bool:
+    """Return True for an instance of a SQLAlchemy class, without importing SQLAlchemy."""
+    return any(cls.__module__.startswith("sqlalchemy.") for cls in type(value).__mro__)
+
+
+@asynccontextmanager
+async def unwrap_connection(
+    candidate: Any, transaction: GlobalTransaction
+) -> AsyncIterator[tuple[AsyncConnection[Any], str]]:
+    """Yield the underlying psycopg connection and the name of its framework, if any.
+
+    The block begins the branch. If it raises, the candidate is restored.
+    """
+    if is_sqlalchemy_object(candidate):
+        from ..orm.enlist import OWNER, enlist_async
+
+        async with enlist_async(candidate, transaction) as driver:
+            yield driver, OWNER
+        return
+    managed_class_for(candidate, blocking=False)
+    yield candidate, ""
+
+
+@contextmanager
+def unwrap_sync_connection(
+    candidate: Any, transaction: GlobalTransaction
+) -> Iterator[tuple[Connection[Any], str]]:
+    """Like `unwrap_connection`, for a synchronous connection or session."""
+    if is_sqlalchemy_object(candidate):
+        from ..orm.enlist import OWNER, enlist_blocking
+
+        with enlist_blocking(candidate, transaction) as driver:
+            yield driver, OWNER
+        return
+    managed_class_for(candidate, blocking=True)
+    yield candidate, ""

@@ -1,0 +1,173 @@
+"""The synchronous psycopg connection that user code holds during a global transaction.
+
+An event loop in another thread ends the transaction and does not touch the session before that. To
+take the session away, it shuts down the socket, which wakes the user's thread.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any, NoReturn, TypeVar
+
+import psycopg
+from psycopg import Connection, Transaction
+from psycopg.abc import PQGen
+from psycopg.pq import PipelineStatus, TransactionStatus
+from psycopg.rows import Row
+
+from ..connection.exchanges import run_blocking
+from ..connection.server_connection import ServerConnection
+from .base import (
+    CANCEL_TIMEOUT,
+    DEADLINE_PASSED,
+    BaseManagedConnection,
+    BranchContext,
+    reject_method,
+)
+
+_T = TypeVar("_T")
+
+
+class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
+    """A `psycopg.Connection` whose transaction the coordinator begins and ends.
+
+    Statements of concurrent threads are serialized, and `transaction()` creates a savepoint. It
+    raises `TransactionError` for methods that would end the transaction, and for any use after the
+    transaction's end or deadline. The deadline also interrupts a running statement.
+    """
+
+    def __init__(self, session: ServerConnection, terms: BranchContext) -> None:
+        super().__init__(session, terms)
+        # Duplicate the descriptor: libpq may close its own in the other thread just before the
+        # shutdown, and the number could then belong to another connection.
+        self._socket_fd = os.dup(self.pgconn.socket)
+
+    def wait(
+        self, gen: PQGen[_T], interval: float = 0.1, timeout: float | None = None, **_: object
+    ) -> _T:
+        """Run one exchange with the server. All of psycopg's I/O passes through here."""
+        self._begin_exchange(gen)
+        try:
+            if timeout is not None:  # psycopg expects its own timeout exception
+                return super().wait(gen, timeout=timeout)
+            result = run_blocking(gen, self.pgconn.socket)
+            self._record_command_tag()
+            return result
+        except psycopg.Error as error:
+            self._record_failure(error)
+            raise
+        except BaseException:  # Ctrl-C, or another exception from a signal handler
+            self._interrupt(gen)
+            raise
+        finally:
+            self._end_exchange()
+
+    @contextmanager
+    def transaction(
+        self, savepoint_name: str | None = None, force_rollback: bool = False
+    ) -> Iterator[Transaction]:
+        """Run the block in a savepoint, which is rolled back if the block raises."""
+        savepoint = _SyncSavepoint(self, savepoint_name, force_rollback)
+        if self.pgconn.pipeline_status != PipelineStatus.OFF:
+            with self.pipeline(), savepoint, self.pipeline():
+                yield savepoint
+        else:
+            with savepoint:
+                yield savepoint
+
+    def cursor(self, *args: Any, **options: Any) -> Any:
+        """Create a cursor, unless the connection is no longer usable."""
+        self._check_usable()
+        return self._track_cursor(super().cursor(*args, **options))
+
+    def __enter__(self) -> ManagedSyncConnection[Row]:
+        return self
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc_val: BaseException | None,
+        exc_tb: TracebackType | None,
+    ) -> None:
+        """Do nothing: the transaction continues after the block."""
+
+    def commit(self) -> NoReturn:
+        reject_method("commit")
+
+    def rollback(self) -> NoReturn:
+        reject_method("rollback")
+
+    def close(self) -> NoReturn:
+        reject_method("close")
+
+    def set_autocommit(self, value: bool) -> NoReturn:
+        reject_method("set_autocommit")
+
+    def tpc_begin(self, xid: object) -> NoReturn:
+        reject_method("tpc_begin")
+
+    def tpc_prepare(self) -> NoReturn:
+        reject_method("tpc_prepare")
+
+    def tpc_commit(self, xid: object = None) -> NoReturn:
+        reject_method("tpc_commit")
+
+    def tpc_rollback(self, xid: object = None) -> NoReturn:
+        reject_method("tpc_rollback")
+
+    def cancel_safe(self, *, timeout: float = 30.0) -> None:
+        """Cancel the running statement, waiting up to `timeout` seconds."""
+        self._check_usable()
+        super().cancel_safe(timeout=timeout)
+
+    def _shut_down(self) -> None:
+        with socket.socket(fileno=os.dup(self._socket_fd)) as stream:
+            stream.shutdown(socket.SHUT_RDWR)
+
+    def _on_end(self) -> None:
+        super()._on_end()
+        if self._socket_fd >= 0:
+            os.close(self._socket_fd)
+            self._socket_fd = -1
+
+    def _interrupt(self, gen: PQGen[Any]) -> None:
+        """Cancel an interrupted thread's statement, or abandon the connection if that fails."""
+        if self.pgconn.transaction_status != TransactionStatus.ACTIVE or self._lost:
+            return
+        timeout = min(self.terms.seconds_left, CANCEL_TIMEOUT)
+        if timeout <= 0:
+            self.abandon(DEADLINE_PASSED)
+            return
+        try:
+            self.cancel_safe(timeout=timeout)
+            run_blocking(gen, self.pgconn.socket, timeout)
+        except psycopg.errors.QueryCanceled:
+            self._record_cancellation()
+        except BaseException as error:
+            self.abandon("a statement was interrupted and did not end in time")
+            if not isinstance(error, Exception):
+                raise
+
+
+class _SyncSavepoint(Transaction):
+    """Savepoint that does not mask the user's exception if the connection is unusable."""
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc_val: BaseException | None,
+        exc_tb: TracebackType | None,
+    ) -> bool:
+        managed = self.connection
+        if (
+            exc_val is not None
+            and isinstance(managed, ManagedSyncConnection)
+            and not managed.is_usable
+        ):
+            self.status = self.Status.FAILED
+            return False
+        return super().__exit__(exc_type, exc_val, exc_tb)

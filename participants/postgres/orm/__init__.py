@@ -1,0 +1,1 @@
+"""SQLAlchemy integration; imported only when SQLAlchemy is used."""

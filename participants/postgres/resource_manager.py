@@ -1,0 +1,556 @@
+"""The state of an open PostgreSQL participant: its pools and open branches.
+
+All of it belongs to one event loop. Threads of synchronous transactions only read existing state
+and run everything else on the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import threading
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.locks.lock import LockHandle
+from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
+from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.runtime import fork
+from syncpoint.coordinator.runtime.log_setup import log_transaction
+from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .connection import capacity
+from .connection.backend_limit import BackendLimit
+from .connection.factory import ConnectionFactory
+from .connection.pool import PostgresPool
+from .connection.psycopg_objects import convert_connection
+from .connection.server_connection import ServerConnection
+from .diagnostics.lock_waits import describe_wait
+from .managed.async_connection import ManagedAsyncConnection
+from .managed.base import BranchContext
+from .managed.external import ExternalConnection, managed_class_for
+from .managed.sync_connection import ManagedSyncConnection
+from .twophase import clones, statements, votes
+from .twophase.branch import AnyManagedConnection, PostgresBranch, SessionOwner
+from .twophase.completion import BranchCompleter
+from .twophase.incarnations import IncarnationTracker
+from .twophase.responses import DatabaseUnavailable
+from .twophase.slots import PreparedSlots
+from .twophase.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
+from .twophase.votes import PrecommitChecker
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession
+    from sqlalchemy.orm import Session
+
+    from .orm.session import BranchSessionFactory
+    from .participant import PostgreSQL
+
+logger = logging.getLogger("syncpoint.postgres")
+
+COMPLETION_CONNECTIONS = 4
+MAX_IN_DOUBT = 10_000
+POOLER_WAIT_RANGE = (1.0, 2.0)
+
+
+class _Enlistment:
+    """A transaction's state in this database. `lock` lets only one task open the branch."""
+
+    __slots__ = ("branch", "checked_locks", "is_used", "lock", "session", "thread_lock")
+
+    def __init__(self) -> None:
+        self.lock = Mutex()
+        self.thread_lock = threading.Lock()
+        self.branch: PostgresBranch | None = None
+        self.session: Any = None
+        """The SQLAlchemy session on the managed connection, if one was requested."""
+        self.checked_locks: set[LockHandle] = set()
+        """Locks whose fencing tokens were checked, which must precede any user statement."""
+        self.is_used = False
+        """True once user code has received the connection."""
+
+    @property
+    def managed(self) -> AnyManagedConnection | None:
+        return self.branch.managed if self.branch is not None else None
+
+
+class PostgresResourceManager:
+    """Pools, open branches and completion for one participant, from `open` to `close`.
+
+    `first` is the connection used for the preflight checks, and `begin` holds the options of each
+    branch's BEGIN.
+    """
+
+    def __init__(
+        self,
+        participant: PostgreSQL,
+        binding: ParticipantBinding,
+        factory: ConnectionFactory,
+        begin: BeginOptions,
+        first: ServerConnection,
+    ) -> None:
+        self.binding = binding
+        self.loop = asyncio.get_running_loop()
+        self.process = fork.number
+        self.branches: dict[BranchId, PostgresBranch] = {}
+        self.in_doubt: dict[BranchId, InDoubtPrepare] = {}
+        pool_limit = BackendLimit(participant.name, participant.pool_size, self.connect)
+        completion_limit = BackendLimit(participant.name, COMPLETION_CONNECTIONS, self.connect)
+        (completion_limit if first.is_pooled else pool_limit).track(first)
+        self.pool = PostgresPool(
+            pool_limit.connect, participant.pool_size, participant.idle_timeout
+        )
+        min_idle = int(first.is_pooled)  # other clients might exhaust the pooler
+        completion_pool = PostgresPool(
+            completion_limit.connect,
+            COMPLETION_CONNECTIONS,
+            participant.idle_timeout,
+            min_idle=min_idle,
+        )
+        if first.is_pooled:
+            self.pool.enable_pooler_mode()
+        (completion_pool if first.is_pooled else self.pool).adopt(first)
+        self.completer = BranchCompleter(
+            participant.name,
+            self.pool,
+            completion_pool,
+            first.server_info.system_identifier,
+            self.forget,
+            self._accept_server,
+        )
+        self.completer.incarnations.observe(first.server_info)
+        max_prepared = first.server_info.max_prepared_transactions
+        self.slots = PreparedSlots(max_prepared, self._count_sharers, self.recover)
+        self.clones: dict[str, IncarnationTracker] = {}
+        """Incarnation trackers of participants on clones of this server, by participant name."""
+        self._participant = participant
+        self.fences = participant.fences
+        self._name = participant.name
+        self._factory = factory
+        self._begin_options = begin
+        self._checker = PrecommitChecker(participant.name, self.completer.identify)
+        self.server_info = first.server_info
+        self._user = first.pgconn.user
+        # Keyed by object: reading a transaction's id forces its commit to be logged.
+        self._entries: dict[GlobalTransaction, _Enlistment] = {}
+        self._transactions: dict[BranchId, GlobalTransaction] = {}
+        self._session_factory: BranchSessionFactory | None = None
+        self._sessions_lock = threading.Lock()
+
+    def _count_sharers(self) -> int:
+        return self.binding.sharers() * len(self._participant.neighbours.group)
+
+    def server_key(self) -> tuple[object, ...]:
+        """Return a key that is equal for databases on one server and differs between clones."""
+        present = self.completer.incarnations.current or self._factory.dsn.address
+        return self.server_info.system_identifier, present
+
+    def find_enlistment(self, transaction: GlobalTransaction) -> _Enlistment | None:
+        """Return the transaction's enlistment if its branch is open. Thread-safe."""
+        entry = self._entries.get(transaction)
+        return entry if entry is not None and entry.managed is not None else None
+
+    async def get_connection(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> AnyManagedConnection:
+        """Return the transaction's connection, opening the branch and checking fences as needed."""
+        entry = await self._ensure_branch(transaction)
+        if lock is not None or transaction.guarding:
+            await self.fences.check_tokens(transaction, entry, lock)
+        entry.is_used = True
+        managed = entry.managed
+        assert managed is not None
+        return managed
+
+    async def _ensure_branch(self, transaction: GlobalTransaction) -> _Enlistment:
+        entry = self._entries.get(transaction)
+        if entry is None or entry.branch is None or entry.branch.managed is None:
+            entry = await self._open_once(transaction, self._open_branch)
+        return entry
+
+    async def _open_branch(self, transaction: GlobalTransaction, entry: _Enlistment) -> None:
+        deadline = self._connection_deadline(transaction)
+        session = self.pool.acquire_idle() or await self._acquire(transaction, deadline)
+        connection_class: type[AnyManagedConnection] = (
+            ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
+        )
+        await self._begin(transaction, entry, session, self.pool, connection_class, deadline)
+
+    def _connection_deadline(self, transaction: GlobalTransaction) -> float:
+        """Return the loop time until which the transaction may wait for a connection.
+
+        Behind a pooler, all connections may be held by transactions that wait for locks which this
+        one holds elsewhere. A transaction with other branches therefore gives up early enough for a
+        retry.
+        """
+        if not self.pool.is_behind_pooler or not (transaction.has_branches or transaction.outer):
+            return transaction.waits_end
+        now = self.loop.time()
+        seconds = random.uniform(*POOLER_WAIT_RANGE)  # jitter, so that one waiter gives up first
+        return now + min(seconds, (transaction.waits_end - now) / 2)
+
+    def get_sync_connection(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> ManagedSyncConnection[Any]:
+        """Return a synchronous transaction's connection; called in one of its threads."""
+        entry = self.find_enlistment(transaction) or transaction.run(
+            self._ensure_branch(transaction)
+        )
+        if lock is not None or transaction.guarding:
+            self.fences.check_tokens_blocking(transaction, entry, lock)
+        entry.is_used = True
+        managed = entry.managed
+        assert isinstance(managed, ManagedSyncConnection)
+        return managed
+
+    def is_enlisted(self, transaction: GlobalTransaction, raw: psycopg.BaseConnection[Any]) -> bool:
+        """Return True if the transaction's branch already runs on this connection. Thread-safe.
+
+        Raises:
+            TransactionError: The branch runs on another connection.
+        """
+        entry = self.find_enlistment(transaction)
+        if entry is None or entry.branch is None:
+            return False
+        owner = entry.branch.owner
+        if not isinstance(owner, ExternalConnection) or owner.raw is not raw:
+            raise TransactionError(
+                f"{self._name} has a connection in this transaction already, and can have only "
+                f"one: use {self._name}.connection() or session(), or enlist before the first use"
+            )
+        return True
+
+    async def enlist(self, transaction: GlobalTransaction, external: ExternalConnection) -> None:
+        """Open a branch on a caller-owned connection, whose lock the caller holds.
+
+        Raises `TransactionError` or `ConfigurationError` if the connection is unsuitable.
+        """
+        connection_class = managed_class_for(external.raw, blocking=transaction.blocking)
+
+        async def open_branch(transaction: GlobalTransaction, entry: _Enlistment) -> None:
+            session = await external.validate(self._name, self.server_info, self._user)
+            try:
+                await self._reject_clone(session.server_info)
+            except BaseException:
+                external.release(session)
+                raise
+            deadline = self._connection_deadline(transaction)
+            managed = await self._begin(
+                transaction, entry, session, external, connection_class, deadline
+            )
+            external.attach(managed, transaction)
+
+        await self._open_once(transaction, open_branch)
+        self.is_enlisted(transaction, external.raw)
+
+    # SQLAlchemy sessions.
+
+    async def session(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> AsyncSession:
+        """Return the transaction's SQLAlchemy session, which all of its tasks share."""
+        if self._session_factory is None:  # importing SQLAlchemy takes a second or two
+            await asyncio.to_thread(self._get_session_factory)
+        sessions = self._get_session_factory()
+        managed = await self.get_connection(transaction, lock)
+        entry = self._require_enlistment(transaction)
+        async with entry.lock:
+            if entry.session is None:
+                assert isinstance(managed, ManagedAsyncConnection)
+                entry.session = await sessions.open_session(
+                    managed, transaction, lambda: self._connect_unpooled(psycopg.AsyncConnection)
+                )
+        session: AsyncSession = entry.session
+        return session
+
+    def blocking_session(
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+    ) -> Session:
+        """Return a synchronous transaction's SQLAlchemy session; called in its thread."""
+        sessions = self._get_session_factory()
+        managed = self.get_sync_connection(transaction, lock)
+        entry = self._require_enlistment(transaction)
+        with entry.thread_lock:
+            if entry.session is None:
+                entry.session = sessions.open_blocking_session(
+                    managed,
+                    transaction,
+                    lambda: transaction.run(self._connect_unpooled(psycopg.Connection)),
+                )
+        session: Session = entry.session
+        return session
+
+    def _require_enlistment(self, transaction: GlobalTransaction) -> _Enlistment:
+        entry = self._entries.get(transaction)
+        if entry is None:
+            raise TransactionError(f"{self._name}: the transaction is over")
+        return entry
+
+    def _get_session_factory(self) -> BranchSessionFactory:
+        with self._sessions_lock:
+            if self._session_factory is None:
+                self._session_factory = self._create_session_factory()
+            return self._session_factory
+
+    def _create_session_factory(self) -> BranchSessionFactory:
+        try:
+            from .orm.session import BranchSessionFactory
+        except ImportError as error:
+            raise ConfigurationError(
+                f"{self._name}: sessions need SQLAlchemy: {install_command('sqlalchemy')} ({error})"
+            ) from error
+        return BranchSessionFactory(self._name, self._factory.engine)
+
+    async def _connect_unpooled(
+        self, connection_class: type[psycopg.BaseConnection[Any]]
+    ) -> ServerConnection:
+        """Open a connection outside the pool to initialize a dialect; the caller closes it."""
+        session = await self.connect()
+        session.raw = await convert_connection(session.raw, connection_class)
+        return session
+
+    # Opening a branch.
+
+    async def _open_once(
+        self,
+        transaction: GlobalTransaction,
+        open_branch: Callable[[GlobalTransaction, _Enlistment], Awaitable[None]],
+    ) -> _Enlistment:
+        """Return the transaction's enlistment; the first task to arrive opens the branch."""
+        if transaction.log_id != self.binding.log:
+            raise ConfigurationError(
+                f"{self._name} was opened by a different coordinator than the one that runs this "
+                "transaction: use one coordinator for both"
+            )
+        entry = self._entries.setdefault(transaction, _Enlistment())
+        if not entry.lock.try_acquire():
+            await entry.lock.wait_acquire()
+        try:
+            if entry.managed is None:
+                if transaction.token is None:
+                    await transaction.admit()
+                await open_branch(transaction, entry)
+        except (psycopg.Error, DatabaseUnavailable) as error:
+            dsn = self._factory.dsn
+            reason = f"cannot be reached at {dsn}: {dsn.redact(str(error))}"
+            self._log(transaction, "unreachable", reason)
+            raise TransactionAborted(f"{self._name} {reason}", retryable=True) from error
+        finally:
+            if entry.branch is None:
+                self._entries.pop(transaction, None)
+            entry.lock.release()
+        return entry
+
+    async def _begin(
+        self,
+        transaction: GlobalTransaction,
+        entry: _Enlistment,
+        session: ServerConnection,
+        owner: SessionOwner,
+        connection_class: type[AnyManagedConnection],
+        deadline: float,
+    ) -> AnyManagedConnection:
+        """Enlist and send BEGIN. Takes ownership of the session, even on failure."""
+        if entry.branch is None:
+            try:
+                xid = await transaction.enlist(self._participant, one_phase=True)
+                if transaction.is_over:
+                    raise TransactionError(f"{self._name}: the transaction of {xid} is over")
+            except BaseException:
+                owner.release(session)
+                raise
+            terms = BranchContext(
+                self._name,
+                xid,
+                transaction.deadline,
+                transaction.waits_end,
+                transaction.loop,
+                transaction.token,
+                None if transaction.blocking else transaction.hooks.await_tracker,
+            )
+            entry.branch = PostgresBranch(owner, xid, terms, connection_class, self._checker)
+            self.branches[xid.branch] = entry.branch
+            self._transactions[xid.branch] = transaction
+        entry.branch.owner = owner  # an earlier attempt may have failed with another owner
+        try:
+            begin = self._begin_options
+            if isinstance(transaction, CalleeTransaction):
+                begin = begin.for_call(transaction.deadline - transaction.loop.time())
+            is_pooled = session.is_pooled
+            with (
+                self.pool.capacity.detect_exhaustion(self._count_in_use)
+                if is_pooled
+                else nullcontext()
+            ):
+                return await entry.branch.begin(session, begin, deadline)
+        except TimeoutError as error:
+            raise self._no_connection_error(transaction) from error
+        except TransactionAborted as error:
+            votes.log_rejection(self._name, entry.branch.xid, str(error))
+            raise
+
+    async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:
+        nested = transaction.outer is not None
+        try:
+            return await self.pool.acquire(deadline, nested=nested)
+        except TimeoutError as error:
+            raise self._no_connection_error(transaction) from error
+
+    def _no_connection_error(self, transaction: GlobalTransaction) -> TransactionAborted:
+        if self.pool.is_behind_pooler:
+            reason = capacity.no_connection_message(
+                self._name, self._count_in_use(), self._describe_holders()
+            )
+        else:
+            reason = (
+                f"no connection to {self._name} came free before the deadline; all "
+                f"{self.pool.size} are held by {self._describe_holders()}: make those "
+                "transactions shorter, "
+                "or raise pool_size"
+            )
+        self._log(transaction, "no-connection", reason)
+        return TransactionAborted(reason, retryable=True)
+
+    def _count_in_use(self) -> int:
+        """Count the pool connections that currently occupy a server connection of the pooler."""
+        pooled = (branch for branch in self.branches.values() if branch.owner is self.pool)
+        return sum(branch.managed is not None for branch in pooled) + self.completer.pinned_count
+
+    def _log(self, transaction: GlobalTransaction, event: str, reason: str) -> None:
+        if isinstance(transaction, GlobalTransaction):  # the conformance suite uses a stand-in
+            fields = {"participant": self._name, "reason": reason}
+            name, message = transaction.id_in_logs, "%s: %s"
+            log_transaction(logger, logging.DEBUG, name, event, message, *fields.values(), **fields)
+
+    async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
+        """Describe what the transaction's running statements are waiting for."""
+        branches = [
+            branch for branch in self.branches.values() if branch.xid.transaction == transaction
+        ]
+        running = [
+            statement for branch in branches if (statement := branch.running_statement) is not None
+        ]
+        queries = (self._describe_wait(session, text, seconds) for session, text in running)
+        return await asyncio.gather(*queries)
+
+    async def _describe_wait(
+        self, session: ServerConnection, statement: str, seconds: float
+    ) -> str:
+        process_id = None if session.is_pooled else session.server_info.process_id
+        transactions_by_pid = {
+            str(branch.process_id): branch.xid.transaction for branch in self.branches.values()
+        }
+        execute = self.completer.execute
+        return await describe_wait(
+            self._name, statement, process_id, execute, seconds, transactions_by_pid
+        )
+
+    # Completion.
+
+    def drop(self, open_branch: PostgresBranch) -> None:
+        """Remove an open branch, and remember it if a PREPARE may still take effect."""
+        branch = open_branch.xid.branch
+        self.branches.pop(branch, None)
+        transaction = self._transactions.pop(branch, None)
+        if transaction is not None:
+            self._entries.pop(transaction, None)
+        if open_branch.pinned_session is not None:
+            self.completer.pin(branch, open_branch.pinned_session)
+        if open_branch.in_doubt is not None:
+            self.in_doubt[branch] = open_branch.in_doubt
+            if len(self.in_doubt) > MAX_IN_DOUBT:
+                del self.in_doubt[next(iter(self.in_doubt))]
+
+    def forget(self, branch: BranchId) -> None:
+        """Release the state and the slot of a branch that is complete on the server."""
+        self.in_doubt.pop(branch, None)
+        self.slots.release(branch)
+
+    async def recover(self) -> Collection[Branch]:
+        """List the prepared branches, and release the slots of those completed elsewhere."""
+        unsettled = self.branches.keys() | self.in_doubt.keys()
+        held = {branch for branch, _ in self.slots.holders()} - unsettled
+        prepared = await self.completer.recover(self.binding.log)
+        for branch in held - {listed.id for listed in prepared}:
+            self.slots.release(branch)
+        return prepared
+
+    async def may_carry(self, home: LogLocation) -> bool:
+        """Return True if commits in this database can write to the decision log."""
+        reply = await self.completer.execute(statements.can_record_decision(home.may_write))
+        return reply.succeeded and set(reply.rows[0]) == {"t"}
+
+    def close(self) -> None:
+        for branch in list(self.branches.values()):
+            branch.abandon(f"{self._name} was closed")
+            self.drop(branch)
+        self.pool.close()
+        self.completer.close()
+
+    async def wait_closed(self) -> None:
+        """Wait, after `close`, until no task is left on the event loop."""
+        await self.pool.wait_closed()
+        await self.completer.wait_closed()
+
+    async def connect(self) -> ServerConnection:
+        """Open a connection and verify that it leads to the server that was first opened."""
+        session = await self._factory.connect()
+        self._accept_server(session)
+        return session
+
+    def _accept_server(self, session: ServerConnection) -> None:
+        """Record the session's server, or close the session and raise if it is the wrong one."""
+        info = session.server_info
+        if info.system_identifier != self.server_info.system_identifier:
+            session.close()
+            raise ConfigurationError(
+                f"{self._name} now leads to a different PostgreSQL cluster than when it was "
+                f"opened (system identifier {info.system_identifier}, not "
+                f"{self.server_info.system_identifier}): point its url back, or restart"
+            )
+        if other := clones.find_clone(info.incarnation, self.clones):
+            session.close()
+            raise ConfigurationError(
+                f"{self._name} now leads to the server of {other!r}, which is a clone of its own "
+                "server: point their urls to separate servers again"
+            )
+        if info.in_recovery:
+            session.close()
+            raise DatabaseUnavailable(f"{self._name} is currently a standby: waiting for a primary")
+        self.completer.incarnations.observe(info)
+
+    async def fetch_incarnation(self) -> int:
+        """Connect and return the server's current incarnation."""
+        session = await self.connect()
+        session.close()
+        return session.server_info.incarnation
+
+    async def _reject_clone(self, info: PostgresServerInfo) -> None:
+        """Reject a connection to a clone, such as another shard, where recovery would not look."""
+        current = self.completer.incarnations.current
+        if (
+            current
+            and info.incarnation not in (0, current)
+            and info.incarnation != await self.fetch_incarnation()
+        ):
+            raise ConfigurationError(
+                f"the connection leads to another server than participant {self._name!r}, made "
+                "from the same backup: enlist it with the participant of its own server"
+            )
+
+    def _describe_holders(self) -> str:
+        ids = [
+            branch.xid.transaction
+            for branch in self.branches.values()
+            if branch.managed is not None
+        ]
+        listed = ", ".join(ids[:3])
+        return f"{listed} and {len(ids) - 3} more" if len(ids) > 3 else listed or "others"

@@ -1,0 +1,1 @@
+"""The two-phase commit protocol on PostgreSQL: branches, votes and completion."""

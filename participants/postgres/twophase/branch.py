@@ -1,0 +1,587 @@
+"""One open branch of a global transaction, from BEGIN to its vote or completion.
+
+`begin` is called once. It is followed by `prepare` (and then perhaps `commit` or `roll_back`), by
+`commit_one_phase`, or by `roll_back`. The first of these invalidates the user's connection
+permanently. In every case the session either returns to its owner clean or is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from psycopg.pq import TransactionStatus
+
+from syncpoint.coordinator.errors import ProtocolError, TransactionAborted, TransactionError
+from syncpoint.coordinator.model import (
+    FINISHED,
+    BranchOutcome,
+    DecisionSQLBuilder,
+    LogLocation,
+    Verdict,
+    Vote,
+    VoteKind,
+    Xid,
+)
+from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.runtime.mutex import Mutex
+
+from ..connection import capacity
+from ..connection.psycopg_objects import begin_statement
+from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
+from ..managed.async_connection import ManagedAsyncConnection
+from ..managed.base import BranchContext
+from ..managed.sync_connection import ManagedSyncConnection
+from . import statements, votes
+from .completion import BranchCompleter
+from .lost_commits import confirm_commit, resolve_lost_commit
+from .responses import (
+    DatabaseUnavailable,
+    PostgresReply,
+    ResponseClass,
+    classify_commit,
+    classify_prepare,
+    is_foreign_rejection,
+    is_pooler_exhausted,
+    is_retryable,
+)
+from .slots import PreparedSlots
+from .statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
+from .votes import PrecommitChecker
+
+TRANSACTION_OVER = "its transaction is over"
+# A read-only branch idles until the decision, which may come after the deadline.
+IDLE_GRACE_SECONDS = 60.0
+ROLLBACK_TIMEOUT = 1.0
+
+
+AnyManagedConnection = ManagedAsyncConnection[Any] | ManagedSyncConnection[Any]
+VoteCallback = Callable[[Vote | Exception], None]
+
+
+class SessionOwner(Protocol):
+    """The owner of a server session: a pool, or the caller who enlisted it."""
+
+    login_role: bytes
+    """SQL that makes the session's login role the current role again."""
+
+    def release(self, session: ServerConnection, /) -> None:
+        """Take the session back, in whatever state it is."""
+
+    async def replace(self, session: ServerConnection, /) -> ServerConnection:
+        """Replace a dead session. If this raises, the caller must still release the dead one."""
+
+
+class PostgresBranch:
+    """An open branch, bound to one event loop. `lock` serializes its state changes.
+
+    The user receives the session wrapped in a `connection_class`, which is limited by `terms`.
+    """
+
+    def __init__(
+        self,
+        owner: SessionOwner,
+        xid: Xid,
+        terms: BranchContext,
+        connection_class: type[AnyManagedConnection],
+        checker: PrecommitChecker,
+    ) -> None:
+        self.xid = xid
+        self.lock = Mutex()
+        self.managed: AnyManagedConnection | None = None
+        self.is_read_only = False
+        self.in_doubt: InDoubtPrepare | None = None
+        """Set while a PREPARE has no response; identifies what may still prepare the branch."""
+        self.pinned_session: ServerConnection | None = None
+        """A pooler connection reserved for completing the prepared branch, if one is needed. It
+        must be returned to `owner` afterwards.
+        """
+        self.owner = owner
+        self._name = terms.participant
+        self._terms = terms
+        self._connection_class = connection_class
+        self._checker = checker
+        self._is_called = False
+        self._log_table = ""
+        self._has_default_modes = False
+        """True if the branch began with the session's default transaction modes."""
+        self._session: ServerConnection | None = None
+        self._begin_error = ""
+        self._has_cursors = False
+        """True if WITH HOLD cursors are open; they may call writing functions at COMMIT."""
+        self._ended = False
+        self._release_task: asyncio.Task[None] | None = None
+
+    async def begin(
+        self, session: ServerConnection, begin: statements.BeginOptions, deadline: float
+    ) -> AnyManagedConnection:
+        """Send BEGIN and return the user's connection. A dead session is replaced once.
+
+        Takes ownership of the session, even on failure. Connection errors propagate.
+
+        Raises:
+            TransactionAborted: The server rejected BEGIN.
+            TransactionError: The branch was ended in the meantime.
+            TimeoutError: A pooler had no server connection before `deadline`.
+        """
+        self._session, self._is_called = session, begin.is_called
+        try:
+            if not self.lock.try_acquire():
+                await self.lock.wait_acquire()
+            try:
+                self._check_not_ended()
+                timeout = RESPONSE_TIMEOUT
+                if session.is_pooled:
+                    timeout = max(deadline - self._terms.loop.time(), 0.0)
+                reply = await self._send_begin(session, begin, timeout)
+                if session.is_pooled and session.is_unresponsive:
+                    raise TimeoutError("the pooler had no connection")
+                if not reply.connected:
+                    session = await self._replace(session)
+                    reply = await self._send_begin(session, begin, RESPONSE_TIMEOUT)
+                return self._finish_begin(session, reply)
+            finally:
+                self.lock.release()
+        except BaseException:
+            self._release_session()
+            raise
+
+    async def _send_begin(
+        self, session: ServerConnection, begin: statements.BeginOptions, seconds: float
+    ) -> PostgresReply:
+        """Send BEGIN, after dropping the prepared statements that are no longer valid."""
+        session.statement_cache.forget_if_outdated(session.raw)
+        if session.statement_cache.needs_deallocation:
+            reply = await session.deallocate(seconds)
+            if not reply.succeeded:
+                return reply
+        return await session.execute(self._begin_sql(session, begin), seconds)
+
+    def _finish_begin(
+        self, session: ServerConnection, reply: PostgresReply
+    ) -> AnyManagedConnection:
+        if not reply.succeeded:
+            self._begin_error = f"{self._name} did not begin: {reply}"
+            is_full = is_pooler_exhausted(reply.message)
+            if is_full:
+                self._begin_error += f". Fix: {capacity.exhaustion_hint(reply.message)}"
+            raise TransactionAborted(
+                self._begin_error,
+                retryable=is_full or not reply.connected or is_retryable(reply.sqlstate),
+            )
+        self._check_not_ended()  # it may have ended during BEGIN
+        self.managed = self._connection_class(session, self._terms)
+        session.needs_reset = session.reset_plan is not None
+        if isinstance(self.managed, ManagedSyncConnection):
+            session.channel.detach()  # the user's thread polls the socket from now on
+        return self.managed
+
+    def _check_not_ended(self) -> None:
+        if self._ended:
+            raise TransactionError(f"{self._name}: {TRANSACTION_OVER}")
+
+    async def _replace(self, dead: ServerConnection) -> ServerConnection:
+        self._session = None
+        try:
+            self._session = fresh = await self.owner.replace(dead)
+        except BaseException:
+            self.owner.release(dead)
+            raise
+        return fresh
+
+    @property
+    def process_id(self) -> int:
+        """The backend's process id, or 0 if there is no session or a pooler hides it."""
+        session = self._session
+        return 0 if session is None or session.is_pooled else session.server_info.process_id
+
+    @property
+    def running_statement(self) -> tuple[ServerConnection, str] | None:
+        """The session and the text of the statement that the server is running, if any."""
+        session, managed = self._session, self.managed
+        if session is None or session.pgconn.transaction_status != TransactionStatus.ACTIVE:
+            return None
+        poller = select.poll()
+        poller.register(session.pgconn.socket, select.POLLIN)
+        if poller.poll(0):  # the response has arrived but is still unread
+            return None
+        fallback_text = "COMMIT" if self._ended else "a statement"
+        if self.in_doubt is not None:
+            fallback_text = "PREPARE TRANSACTION"
+        return session, (managed.statement if managed is not None else "") or fallback_text
+
+    async def prepare(self, slots: PreparedSlots, log_location: LogLocation | None = None) -> Vote:
+        """Prepare the branch and return its vote.
+
+        The branch stays open after a READ_ONLY vote, and after READY, which means that its commit
+        can record the decision at `log_location`. Preparing takes a slot, which is released when
+        the branch completes.
+
+        Raises:
+            DatabaseUnavailable: The response was lost; see `in_doubt`.
+        """
+        try:
+            session = await self._take_committable_session()
+            state = await self._run_precommit_check(session)
+            if state.xid8 is None and state.has_cursors and session.reset_plan is not None:
+                # Only the owner of an enlisted session could still read these cursors later.
+                state = await self._run_precommit_check(session, first=statements.DRAIN_CURSORS)
+        except votes.BranchRejected as rejection:
+            votes.log_rejection(self._name, self.xid, rejection.log_reason)
+            return rejection.vote
+        if log_location is not None and await self._can_record_decision(session, log_location):
+            self._log_table = log_location.table
+            return Vote(VoteKind.READY, votes.encode_token(0, session.server_info))
+        if state.xid8 is None:
+            self.is_read_only, self._has_cursors = True, state.has_cursors
+            return Vote(VoteKind.READ_ONLY, votes.encode_token(0, session.server_info))
+        try:
+            await slots.acquire(self.xid.branch, self._terms.wait_deadline)
+        except TimeoutError as error:
+            await self._reset_and_release(session)
+            votes.log_rejection(self._name, self.xid, str(error))
+            return Vote(VoteKind.ABORTED, reason=f"{self._name}: {error}", retryable=True)
+        except BaseException:
+            await self._reset_and_release(session)
+            raise
+        self.in_doubt = VolatileXid.from_server(state.xid8, session.server_info)
+        # Transactions that wait for this branch's locks may hold all other pooler connections.
+        pin = session.is_pooled and session.reset_plan is not None and not self._is_called
+        vote = None
+        try:
+            reply = await session.execute(
+                statements.prepare(self.xid), self._commit_timeout, pin=pin
+            )
+            vote = self._parse_vote(reply, state, session.server_info)
+            return vote
+        finally:
+            if session.is_pinned and vote is not None and vote.kind is VoteKind.PREPARED:
+                self.pinned_session, self._session = session, None
+            else:
+                await self._reset_and_release(session)
+
+    async def _can_record_decision(
+        self, session: ServerConnection, log_location: LogLocation
+    ) -> bool:
+        server_info = session.server_info
+        is_log_database = (
+            server_info.incarnation == log_location.life
+            and server_info.identity == log_location.identity
+        )
+        if session.is_pooled or not log_location.life or not is_log_database:
+            return False
+        reply = await session.execute(statements.can_record_decision(log_location.may_write))
+        can_record = reply.succeeded and set(reply.rows[0]) == {"t"}
+        managed = self.managed
+        if (
+            can_record
+            and self._has_default_modes
+            and managed is not None
+            and not managed.has_changed_modes
+        ):
+            session.verified_log = log_location
+        return can_record
+
+    def defer_prepare_nowait(self, home: LogLocation) -> Vote | None:
+        """Vote READY without a round trip if the branch is idle and its session was checked."""
+        session, managed = self._session, self.managed
+        if (
+            session is None
+            or managed is None
+            or session.verified_log != home
+            or not self._has_default_modes
+            or managed.has_changed_modes
+            or managed.rollback_reason
+            or self.lock.is_locked
+            or session.pgconn.transaction_status != TransactionStatus.INTRANS
+            or not managed.end(TRANSACTION_OVER)
+        ):
+            return None
+        self._ended, self._log_table = True, home.table
+        return Vote(VoteKind.READY, votes.encode_token(0, session.server_info))
+
+    async def commit_with_decision(self, write: DecisionSQLBuilder) -> BranchOutcome | Vote:
+        """Commit and record the decision atomically; raise if the outcome is unknown."""
+        session = self._take_session()
+        if session is None:
+            return Vote(VoteKind.ABORTED, reason=f"the connection to {self._name} was lost")
+        self.in_doubt = session.server_info
+        try:
+            statement = statements.commit_with_decision(self.xid, self.owner.login_role, write)
+            reply = await session.execute(statement, self._commit_timeout)
+        finally:
+            await self._reset_and_release(session)
+        response = classify_commit(reply)
+        if response is ResponseClass.DONE and not reply.replication_unconfirmed:
+            self.in_doubt = None
+            return FINISHED
+        if response is ResponseClass.REJECTED:
+            self.in_doubt, session.verified_log = None, None
+            if reply.table == self._log_table:
+                return Vote(
+                    VoteKind.ABORTED,
+                    reason=votes.decision_rejected_reason(self._name),
+                    retryable=True,
+                )
+            return votes.no_vote(self._name, self.xid, reply)
+        raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
+
+    def prepare_nowait(self, slots: PreparedSlots) -> SendRequest | None:
+        """Return a function that checks and prepares the branch in one round trip.
+
+        Returns None unless the branch is idle, is known to have written and gets a slot; the user's
+        connection may have been invalidated by then. A raw COMMIT is detected only after the
+        PREPARE. The branch then votes no, and its rollback removes the prepared transaction.
+        """
+        session, managed = self._session, self.managed
+        if (
+            session is None
+            or managed is None
+            or self.lock.is_locked
+            or not managed.has_written
+            or managed.rollback_reason
+            or session.is_pooled
+            or not session.server_info.backend_start_us
+            or session.pgconn.transaction_status != TransactionStatus.INTRANS
+            or not managed.end(TRANSACTION_OVER)
+            or not slots.try_acquire(self.xid.branch)
+        ):
+            return None
+        self._ended = True
+        return partial(self._send_prepare, session)
+
+    def _send_prepare(self, session: ServerConnection, on_vote: VoteCallback) -> None:
+        self.in_doubt = session.server_info
+        role, unlock = self.owner.login_role, session.can_reset_briefly()
+        statement = statements.check_and_prepare(self.xid, role, unlock=unlock)
+        session.send(
+            statement, partial(self._on_prepare_reply, session, on_vote), self._commit_timeout
+        )
+
+    def _on_prepare_reply(
+        self, session: ServerConnection, on_vote: VoteCallback, reply: PostgresReply
+    ) -> None:
+        result: Vote | Exception
+        try:
+            result = self._parse_vote(reply, None, session.server_info)
+        except TransactionError as error:
+            result = error
+        if not isinstance(result, Vote) or result.kind is not VoteKind.PREPARED:
+            session.needs_reset = session.reset_plan is not None  # e.g. state left by a raw COMMIT
+        if isinstance(self.in_doubt, PostgresServerInfo):
+            session.close()  # the rollback will terminate its backend, so it must not be reused
+        if session.is_clean or not session.is_connected:
+            self._release_session()
+            on_vote(result)
+            return
+
+        async def leave() -> None:
+            try:
+                await self._reset_and_release(session)
+            finally:
+                on_vote(result)
+
+        self._release_task = asyncio.get_running_loop().create_task(leave())
+
+    def _parse_vote(
+        self, reply: PostgresReply, state: PrecommitState | None, server_info: PostgresServerInfo
+    ) -> Vote:
+        response = classify_prepare(reply)
+        if response is ResponseClass.REJECTED:
+            if not reply.replication_unconfirmed:
+                self.in_doubt = None
+            elif state is None:
+                self.in_doubt = VolatileXid.from_server(
+                    PrecommitState.from_writer_reply(reply).xid8 or 0, server_info
+                )
+            return votes.no_vote(self._name, self.xid, reply)
+        if response is ResponseClass.UNEXPECTED:
+            raise ProtocolError(f"{self._name} answered PREPARE of {self.xid}: {reply}")
+        if response is not ResponseClass.DONE:
+            raise DatabaseUnavailable(
+                f"{self._name} was lost while it prepared branch {self.xid}: {reply}"
+            )
+        self.in_doubt = None
+        state = state or PrecommitState.from_writer_reply(reply)
+        if state.marker != str(self.xid):  # the rollback that follows removes the prepared branch
+            votes.log_rejection(self._name, self.xid, votes.RAW_COMMIT)
+            return Vote(VoteKind.ABORTED, reason=votes.raw_commit_reason(self._name))
+        return Vote(VoteKind.PREPARED, votes.encode_token(state.xid8 or 0, server_info))
+
+    async def commit(self) -> BranchOutcome:
+        """Commit a read-only branch after the decision, which sends its notifications."""
+        session = self._take_session()
+        if session is None:
+            reply = PostgresReply(connected=False)
+            return votes.failed_read_only_outcome(
+                self._name, self.xid, reply, has_cursors=self._has_cursors
+            )
+        try:
+            reply = await session.execute(statements.COMMIT)
+        finally:
+            await self._reset_and_release(session)
+        if classify_commit(reply) is ResponseClass.DONE:
+            return FINISHED
+        return votes.failed_read_only_outcome(
+            self._name, self.xid, reply, has_cursors=self._has_cursors
+        )
+
+    async def commit_one_phase(self, completer: BranchCompleter) -> tuple[Verdict, str, bool]:
+        """Commit without preparing. After a lost response, query the server for the outcome.
+
+        Raises:
+            DatabaseUnavailable: The outcome cannot be determined.
+        """
+        try:
+            session = await self._take_committable_session()
+            state = await self._run_precommit_check(session)
+        except votes.BranchRejected as rejection:
+            votes.log_rejection(self._name, self.xid, rejection.log_reason)
+            return Verdict.ABORT, rejection.vote.reason, rejection.vote.retryable
+        pooled, server_info = session.is_pooled, session.server_info
+        try:
+            reply = await session.execute(statements.COMMIT_ONE_PHASE, self._commit_timeout)
+        finally:
+            await self._reset_and_release(session)
+        match classify_commit(reply):
+            case ResponseClass.DONE:
+                if reply.replication_unconfirmed:
+                    votes.log_unconfirmed(self._name, self.xid)
+                    await confirm_commit(completer, self._name, self.xid, server_info)
+                return Verdict.COMMIT, "", False
+            case ResponseClass.IN_DOUBT:
+                lost = f"{self._name} was lost at the commit ({reply})"
+                return await resolve_lost_commit(
+                    completer, self.xid, state, server_info, lost, pooled=pooled
+                )
+        vote = votes.no_vote(self._name, self.xid, reply)
+        rejected_by_only_server = state.foreign_servers == 1 and is_foreign_rejection(reply)
+        if state.has_foreign_writes and not rejected_by_only_server:
+            raise DatabaseUnavailable(f"{vote.reason}, and {votes.FOREIGN_WRITES_WARNING}")
+        return Verdict.ABORT, vote.reason, vote.retryable
+
+    async def roll_back(self) -> None:
+        """Send ROLLBACK if the session is idle; otherwise close it, which also rolls back."""
+        session = self._take_session()
+        if session is not None:
+            await self._reset_and_release(session)
+
+    def abandon(self, reason: str) -> None:
+        """Close the session immediately; the server rolls back unprepared work."""
+        self._ended = True
+        if self.managed is not None:
+            self.managed.abandon(reason)
+        self._release_session()
+
+    @property
+    def _commit_timeout(self) -> float:
+        """Seconds to wait for COMMIT or PREPARE. The deadline itself is enforced elsewhere."""
+        return max(self._terms.seconds_left + 1.0, RESPONSE_TIMEOUT)
+
+    def _begin_sql(self, session: ServerConnection, begin: statements.BeginOptions) -> bytes:
+        idle_limit_ms = int((max(self._terms.seconds_left, 0.0) + IDLE_GRACE_SECONDS) * 1000)
+        with_modes = begin_statement(session.raw)
+        self._has_default_modes = with_modes == "BEGIN"
+        return begin.statement(with_modes, self.xid, session.server_info, idle_limit_ms)
+
+    async def _take_committable_session(self) -> ServerConnection:
+        """Invalidate the user's connection and return its session.
+
+        Raises:
+            BranchRejected: The branch cannot commit and has been rolled back.
+        """
+        managed = self.managed
+        session = self._take_session()
+        if session is None or managed is None:
+            failure = managed.failure if managed is not None else self._begin_error
+            raise votes.BranchRejected(
+                failure or f"the connection to {self._name} was lost",
+                retryable=not failure or managed is None or managed.failure_is_retryable,
+            )
+        status = session.pgconn.transaction_status
+        rejection = None
+        if managed.rollback_reason:
+            rejection = votes.BranchRejected(
+                managed.rollback_reason, retryable=managed.failure_is_retryable
+            )
+        elif status == TransactionStatus.INERROR:
+            rejection = votes.BranchRejected(
+                f"a statement on {self._name} failed and the error was swallowed: "
+                f"{managed.failure}",
+                retryable=managed.failure_is_retryable,
+            )
+        elif status == TransactionStatus.IDLE:
+            rejection = votes.BranchRejected(votes.raw_commit_reason(self._name), votes.RAW_COMMIT)
+        if rejection is not None:
+            await self._reset_and_release(session)
+            raise rejection
+        return session
+
+    async def _run_precommit_check(
+        self, session: ServerConnection, first: bytes = b""
+    ) -> PrecommitState:
+        """Run the SQL `first`, then check that the branch can commit and make it ready.
+
+        Raises:
+            BranchRejected: The branch cannot commit and has been rolled back.
+        """
+        try:
+            state = await self._checker.check(
+                session,
+                self._terms,
+                self.owner.login_role,
+                is_called=self._is_called,
+                timeout=self._commit_timeout,
+                first=first,
+            )
+            self._session = session
+        except BaseException:
+            await self._reset_and_release(session)
+            raise
+        return state
+
+    def _take_session(self) -> ServerConnection | None:
+        """Invalidate the user's connection and return its session, or None if it is unusable.
+
+        A session that is busy or lost is closed.
+        """
+        self._ended = True
+        session, managed = self._session, self.managed
+        if session is None or managed is None:
+            return None
+        if managed.end(TRANSACTION_OVER):
+            return session
+        if managed.is_lost:
+            managed.abandon("the connection was lost")
+        else:
+            managed.failure = (
+                f"a statement was still running on {self._name} when its transaction ended: wait "
+                "for every task and thread that uses the connection before the function returns"
+            )
+            managed.abandon("a statement was still running on it when its transaction ended")
+        self._release_session()
+        return None
+
+    async def _reset_and_release(self, session: ServerConnection) -> None:
+        """End any transaction, reset the session and release it. It is closed if that fails."""
+        self._session = session
+        status = session.pgconn.transaction_status
+        try:
+            if session.is_connected and status != TransactionStatus.IDLE:
+                session.statement_cache.forget(session.raw)
+                end = statements.COMMIT if session.is_pinned else statements.ROLLBACK
+                await session.execute(end, ROLLBACK_TIMEOUT)
+                if session.reset_plan is None and session.is_clean:
+                    await session.deallocate_for_owner(ROLLBACK_TIMEOUT)
+            elif session.is_connected and session.needs_reset:  # the server has already rolled back
+                await session.execute(statements.EMPTY_TRANSACTION, ROLLBACK_TIMEOUT)
+        finally:
+            self._release_session()
+
+    def _release_session(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            self.owner.release(session)

@@ -1,0 +1,479 @@
+"""Phase two: commit or roll back prepared branches of this or any other process.
+
+Transactions can hold every connection of the user pool, and completion must never wait for them. It
+borrows an idle connection from that pool if there is one, and otherwise uses a small pool of its
+own.
+
+A pooler may give all of its connections to transactions that wait for a branch's locks. Behind one,
+the branch therefore pins the connection on which it was prepared, and the own pool is preferred.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import TypeVar
+
+import psycopg
+
+from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, one_line
+from syncpoint.coordinator.model import (
+    FINISHED,
+    Branch,
+    BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
+    LogId,
+    Xid,
+)
+from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.runtime.log_setup import log_branch, retry_level
+from syncpoint.coordinator.runtime.timers import get_deadline_timer
+
+from ..connection.pool import PostgresPool
+from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
+from . import promotion, replication, statements, votes
+from .incarnations import IncarnationTracker
+from .responses import (
+    XID_IN_FUTURE,
+    DatabaseUnavailable,
+    PostgresReply,
+    ResponseClass,
+    XactStatus,
+    classify_completion,
+    is_configuration_error,
+    is_login_rejected,
+    parse_xact_status,
+)
+from .statements import InDoubtPrepare, PostgresBranchToken, PostgresServerInfo, VolatileXid
+
+logger = logging.getLogger("syncpoint.postgres")
+
+MAX_BACKOFF = 2.0
+PIN_TIMEOUT = 10.0
+"""Seconds after which a branch that still has no decision releases its pinned connection."""
+_T = TypeVar("_T")
+RESTORED_EVIDENCE = (
+    "the branch is not in the database any more: since it voted the server was replaced by an "
+    "older copy of itself, such as a backup or a disk snapshot, which had not yet assigned xid "
+    "{}. Anything committed after the copy was made is missing"
+)
+UNPROVEN_EVIDENCE = (
+    "the branch is gone and pg_xact_status('{}') is committed, which proves nothing if the server "
+    "was restored from a backup: it was started again since the vote, and was first reached after "
+    "a later checkpoint. If it was only restarted, the branch is committed"
+)
+
+
+class BranchCompleter:
+    """Completion and recovery of prepared branches in one database. Safe for concurrent tasks.
+
+    Methods raise `DatabaseUnavailable` if the call should be retried soon, and `ConfigurationError`
+    if an operator must act first. `accept_server` raises the same errors for a connection to the
+    wrong server.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        user_pool: PostgresPool,
+        own_pool: PostgresPool,
+        system_identifier: int,
+        on_complete: Callable[[BranchId], None],
+        accept_server: Callable[[ServerConnection], None] = lambda connection: None,
+    ) -> None:
+        self._name = name
+        self._user_pool = user_pool
+        self._own_pool = own_pool
+        self._pinned: dict[BranchId, ServerConnection] = {}
+        self._in_flight: set[ServerConnection] = set()
+        self._system_identifier = system_identifier
+        self._on_complete = on_complete
+        self._accept_server = accept_server
+        self._hides_warnings = False
+        """True once a session was seen in which COMMIT PREPARED needs a separate confirmation."""
+        self.incarnations = IncarnationTracker()
+        self.slot_usage: tuple[int, int] | None = None
+        """The server's used and total prepared-transaction slots at the last `recover`."""
+
+    def close(self) -> None:
+        self._own_pool.close()
+        for branch in list(self._pinned):
+            self._unpin(branch)
+        for connection in self._in_flight:
+            connection.close()  # its response is no longer awaited
+
+    async def wait_closed(self) -> None:
+        """Wait, after `close`, until the own pool has no task left on the event loop."""
+        await self._own_pool.wait_closed()
+
+    @property
+    def pinned_count(self) -> int:
+        """Number of connections pinned for prepared branches."""
+        return len(self._pinned)
+
+    def pin(self, branch: BranchId, connection: ServerConnection) -> None:
+        """Reserve a connection of the user pool to complete a branch, up to `PIN_TIMEOUT`."""
+        self._pinned[branch] = connection
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + PIN_TIMEOUT
+        get_deadline_timer(loop).set(connection, deadline, partial(self._unpin, branch))
+
+    def _unpin(self, branch: BranchId) -> None:
+        if (connection := self._pinned.pop(branch, None)) is not None:
+            self._user_pool.release(connection)
+
+    async def commit(self, branch: Branch) -> BranchOutcome:
+        """Send COMMIT PREPARED. If the branch is missing, look up the status of its xid."""
+        token = PostgresBranchToken.decode(branch.token)
+        if token is not None and not token.xid8:
+            return FINISHED  # it wrote nothing, and its session is gone
+        async with self._checkout(branch.id) as connection:
+            self._check_cluster(connection, token)
+            if token is not None:
+                self.incarnations.record_prepared(token)
+            reply = await connection.commit_prepared(statements.commit_prepared(branch.xid))
+            response = classify_completion(reply, "COMMIT PREPARED")
+            if response is ResponseClass.GONE:
+                await self.identify(connection)
+                return await self._resolve_missing_on_commit(connection, branch, token)
+            self._raise_unless_done(response, reply, branch.xid)
+            if reply.replication_unconfirmed:
+                votes.log_unconfirmed(self._name, branch.xid)
+            # The log forgets finished decisions, and a standby may still have the branch prepared.
+            if reply.replication_unconfirmed or not connection.reports_cancelled_wait:
+                await self.confirm_replication(connection)
+        return FINISHED
+
+    async def identify(self, connection: ServerConnection) -> None:
+        """Refresh the server info of a pooled connection, whose server can change at any time."""
+        if connection.is_pooled:
+            await connection.refresh_server_info()
+            self._accept_server(connection)
+
+    async def confirm_replication(self, connection: ServerConnection) -> None:
+        """Wait until the synchronous standbys have all that is visible on the identified server."""
+        reply = await connection.execute(
+            replication.confirm(statements.same_server(connection.server_info))
+        )
+        if is_configuration_error(reply.sqlstate):
+            raise ConfigurationError(
+                f"{self._name} cannot confirm replication: {reply}. Fix: grant the role that right"
+            )
+        if not reply.succeeded:
+            raise DatabaseUnavailable(f"{self._name}: {replication.UNCONFIRMED}: {reply}")
+        if not reply.rows:
+            await self.identify(connection)
+        if reply.replication_unconfirmed or not reply.rows:
+            raise DatabaseUnavailable(f"{self._name}: {replication.UNCONFIRMED}")
+
+    def commit_nowait(self, branch: Branch) -> SendRequest | None:
+        """Return a function that sends COMMIT PREPARED on an idle connection, or None.
+
+        Its callback receives the outcome, or None if `commit` must investigate. On success this
+        process's state for the branch is released.
+        """
+        token = PostgresBranchToken.decode(branch.token)
+        if token is None or not token.xid8:
+            return None
+        if self._user_pool.is_behind_pooler or not self._user_pool.has_idle or self._hides_warnings:
+            return None
+        if token.system_identifier != self._system_identifier:
+            return None
+        self.incarnations.record_prepared(token)
+        return partial(self._send_commit, branch)
+
+    def _send_commit(
+        self, branch: Branch, on_outcome: Callable[[BranchOutcome | None], None]
+    ) -> None:
+        connection = self._user_pool.acquire_idle()
+        assert connection is not None, "commit_nowait has just seen an idle connection"
+        self._in_flight.add(connection)
+
+        def on_reply(reply: PostgresReply) -> None:
+            self._in_flight.remove(connection)
+            self._user_pool.release(connection)
+            if reply.replication_unconfirmed:
+                votes.log_unconfirmed(self._name, branch.xid)
+            self._hides_warnings |= not connection.reports_cancelled_wait
+            confirmed = connection.reports_cancelled_wait and not reply.replication_unconfirmed
+            if confirmed and classify_completion(reply, "COMMIT PREPARED") is ResponseClass.DONE:
+                self._on_complete(branch.id)
+                on_outcome(FINISHED)
+            else:
+                on_outcome(None)
+
+        connection.check_settings_after_next()
+        connection.send(statements.commit_prepared(branch.xid), on_reply, RESPONSE_TIMEOUT)
+
+    async def roll_back(self, branch: Branch, in_doubt: InDoubtPrepare | None) -> BranchOutcome:
+        """Send ROLLBACK PREPARED. `in_doubt` is set if the response to PREPARE was lost."""
+        token = PostgresBranchToken.decode(branch.token)
+        if token is None and isinstance(in_doubt, PostgresBranchToken):
+            token = in_doubt
+        if token is not None and not token.xid8:
+            return FINISHED
+        async with self._checkout(branch.id) as connection:
+            self._check_cluster(connection, token)
+            if isinstance(in_doubt, PostgresServerInfo):
+                await self._terminate_session(connection, branch, in_doubt)
+            reply = await connection.execute(statements.rollback_prepared(branch.xid))
+            response = classify_completion(reply, "ROLLBACK PREPARED")
+            if response is ResponseClass.GONE:
+                await self.identify(connection)
+                if token is None:
+                    return FINISHED
+                return await self._resolve_missing_on_rollback(connection, branch, token)
+            self._raise_unless_done(response, reply, branch.xid)
+        return FINISHED
+
+    async def query_until_known(
+        self,
+        token: PostgresBranchToken,
+        xid: Xid,
+        query: Callable[[ServerConnection], Awaitable[_T | None]],
+    ) -> _T:
+        """Retry `query` on the token's server, with backoff, until it returns a value."""
+        backoff, attempt = 0.02, 0
+        while True:
+            attempt += 1
+            try:
+                async with self._checkout() as connection:
+                    await self.identify(connection)
+                    self._check_cluster(connection, token)
+                    result = await query(connection)
+                    if result is not None:
+                        return result
+            except (DatabaseUnavailable, ConfigurationError) as error:
+                message = "could not query %s for the outcome of its commit, attempt %d: %s"
+                fields = {"attempt": attempt, "error": str(error)}
+                log_branch(
+                    logger, retry_level(attempt), self._name, xid, "retry", message, **fields
+                )
+            await asyncio.sleep(backoff)
+            backoff = min(backoff * 2, MAX_BACKOFF)
+
+    async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
+        """Return the committed branches that the server's current timeline lacks."""
+        async with self._checkout() as connection:
+            await self.identify(connection)
+            return await promotion.find_lost(connection, branches)
+
+    async def recover(self, log: LogId) -> Collection[Branch]:
+        """List a decision log's prepared branches in this database."""
+        async with self._checkout() as connection:
+            await self.identify(connection)
+            reply = await connection.execute(statements.recover(log))
+            if not reply.succeeded:
+                raise DatabaseUnavailable(
+                    f"could not list the prepared branches of {self._name}: {reply}"
+                )
+        (in_recovery, used, total), *rows = reply.rows
+        if in_recovery == "t":
+            raise DatabaseUnavailable(
+                f"{self._name} is currently a standby: only its primary knows the prepared branches"
+            )
+        self.slot_usage = int(used or 0), int(total or 0)
+        xids = (Xid.parse(gid or "") for _, gid, _ in rows)
+        return [Branch(xid, self._name) for xid in xids if xid is not None and xid.log == log]
+
+    async def execute(self, statement: bytes) -> PostgresReply:
+        """Run a statement in its own transaction, outside any branch."""
+        async with self._checkout() as connection:
+            return await connection.execute(statement)
+
+    async def _resolve_missing_on_commit(
+        self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken | None
+    ) -> BranchOutcome:
+        if token is None:
+            return BranchOutcome(
+                BranchOutcomeKind.HEURISTIC_HAZARD,
+                "the branch is gone and its xid was never recorded: another client may have "
+                "committed it or rolled it back",
+            )
+        status = await self.fetch_xact_status(connection, token)
+        evidence = f"pg_xact_status('{token.xid8}') is {status}"
+        if connection.server_info.timeline != token.timeline:
+            return BranchOutcome(
+                BranchOutcomeKind.HEURISTIC_HAZARD,
+                f"the branch is gone; {evidence}, which proves nothing: the server was "
+                "promoted from "
+                f"timeline {token.timeline} to {connection.server_info.timeline} since it voted",
+            )
+        match status:
+            case XactStatus.LOST:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_HAZARD, RESTORED_EVIDENCE.format(token.xid8)
+                )
+            case XactStatus.COMMITTED if self.incarnations.may_have_lost(
+                token, connection.server_info
+            ):
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_HAZARD, UNPROVEN_EVIDENCE.format(token.xid8)
+                )
+            case XactStatus.COMMITTED:
+                await self.confirm_replication(connection)
+                return FINISHED
+            case XactStatus.ABORTED:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_ROLLBACK,
+                    f"the branch is gone and {evidence}: another client rolled it back",
+                )
+            case XactStatus.IN_PROGRESS:
+                raise DatabaseUnavailable(f"{self._name}: {evidence}, though its branch is gone")
+        return BranchOutcome(
+            BranchOutcomeKind.HEURISTIC_HAZARD,
+            f"the branch is gone and {evidence}: the server no longer knows how it ended",
+        )
+
+    async def _resolve_missing_on_rollback(
+        self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken
+    ) -> BranchOutcome:
+        status = await self.fetch_xact_status(connection, token)
+        if connection.server_info.timeline != token.timeline:
+            return FINISHED  # a promotion dropped it, and the xid may have been reused
+        match status:
+            case XactStatus.COMMITTED:
+                return BranchOutcome(
+                    BranchOutcomeKind.HEURISTIC_COMMIT,
+                    f"the branch is gone and pg_xact_status('{token.xid8}') is committed: another "
+                    "client committed it",
+                )
+            case XactStatus.IN_PROGRESS:
+                # The backend is alive and its PREPARE may be in flight. Terminate it; the next
+                # attempt finds the branch either prepared or gone.
+                await connection.execute(
+                    statements.terminate_by_xid(token.xid8, connection.server_info)
+                )
+                raise DatabaseUnavailable(
+                    f"{self._name}: branch {branch.xid} is not prepared yet, and not ended either"
+                )
+        return FINISHED
+
+    async def _terminate_session(
+        self, connection: ServerConnection, branch: Branch, session: PostgresServerInfo
+    ) -> None:
+        """Terminate the backend that was sent PREPARE, which could otherwise still prepare.
+
+        Raises:
+            DatabaseUnavailable: The backend still existed. The next attempt finds it gone.
+        """
+        statement = statements.terminate_process(session.process_id, session.backend_start_us)
+        reply = await connection.execute(statement)
+        if not reply.succeeded:
+            raise DatabaseUnavailable(f"{self._name} was lost: {reply}")
+        if reply.rows:
+            raise DatabaseUnavailable(
+                f"{self._name}: branch {branch.xid} is not prepared yet, and not ended either"
+            )
+
+    async def fetch_xact_status(
+        self, connection: ServerConnection, token: PostgresBranchToken
+    ) -> XactStatus:
+        """Look up an xid on the server of the connection, which the caller has identified."""
+        server = connection.server_info
+        reply = await connection.execute(statements.xact_status(token.xid8, server))
+        if not reply.connected:
+            raise DatabaseUnavailable(f"{self._name} was lost: {reply}")
+        if reply.succeeded and not reply.rows:
+            raise DatabaseUnavailable(f"the pooler of {self._name} has changed servers")
+        status = (
+            XactStatus.LOST
+            if self.incarnations.has_lost(token, server)
+            else parse_xact_status(reply)
+        )
+        if not isinstance(token, VolatileXid) or token.is_valid_on(server):
+            return status
+        # A commit that survived the crash is never reported as aborted or unassigned.
+        if status is XactStatus.ABORTED:
+            return status
+        if (
+            token.incarnation
+            and token.incarnation == server.incarnation
+            and reply.sqlstate == XID_IN_FUTURE
+        ):
+            return XactStatus.ABORTED
+        if status is XactStatus.IN_PROGRESS and token.incarnation == server.incarnation:
+            # It may be ours or another client's, so it is neither terminated nor ignored.
+            raise DatabaseUnavailable(f"{self._name}: xid {token.xid8} is still in progress")
+        return XactStatus.UNPROVEN
+
+    def _raise_unless_done(self, response: ResponseClass, reply: PostgresReply, xid: Xid) -> None:
+        if response is ResponseClass.DONE:
+            return
+        text = f"{self._name}, branch {xid}: {reply}"
+        if response is ResponseClass.MISCONFIGURED:
+            raise ConfigurationError(
+                f"{text}. Connect to the branch's own database, as the user who prepared it or as "
+                "a superuser"
+            )
+        if response is ResponseClass.UNEXPECTED:
+            raise ProtocolError(f"{text}: unexpected response")
+        raise DatabaseUnavailable(text)
+
+    def _check_cluster(
+        self, connection: ServerConnection, token: PostgresBranchToken | None
+    ) -> None:
+        actual = connection.server_info.system_identifier
+        if token is not None and token.system_identifier != actual:
+            raise ConfigurationError(
+                f"{self._name} is another PostgreSQL cluster (system identifier {actual}) than the "
+                f"one that holds the branch ({token.system_identifier}): point its url there"
+            )
+
+    def _checkout(self, branch: BranchId | None = None) -> _ConnectionCheckout:
+        """Check out the branch's pinned connection, an idle one, or one from the own pool."""
+        pinned = self._pinned.pop(branch, None) if branch is not None else None
+        if pinned is not None:
+            get_deadline_timer(asyncio.get_running_loop()).clear(pinned)
+        return _ConnectionCheckout(self._name, self._user_pool, self._own_pool, pinned)
+
+
+class _ConnectionCheckout:
+    """Async context manager that checks out a connection for completion."""
+
+    __slots__ = ("_connection", "_name", "_pool", "_user_pool")
+
+    def __init__(
+        self,
+        name: str,
+        user_pool: PostgresPool,
+        own_pool: PostgresPool,
+        pinned: ServerConnection | None,
+    ) -> None:
+        self._name = name
+        self._user_pool = user_pool
+        self._pool = own_pool if pinned is None else user_pool
+        self._connection = pinned
+
+    async def __aenter__(self) -> ServerConnection:
+        if self._connection is None:
+            pools = [self._user_pool, self._pool]
+            if self._user_pool.is_behind_pooler:
+                pools.reverse()  # keeps one own connection in use, so that it stays open
+            for pool in pools:
+                if (idle := pool.acquire_idle()) is not None:
+                    self._pool, self._connection = pool, idle
+                    return idle
+            self._connection = await self._acquire()
+        return self._connection
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._connection is not None:
+            self._pool.release(self._connection)
+
+    async def _acquire(self) -> ServerConnection:
+        deadline = asyncio.get_running_loop().time() + RESPONSE_TIMEOUT
+        try:
+            return await self._pool.acquire(deadline)
+        except TimeoutError as error:
+            raise DatabaseUnavailable(f"{self._name} does not respond") from error
+        except psycopg.Error as error:
+            text = f"{self._name} cannot be reached: {one_line(error)}"
+            if is_login_rejected(str(error)):
+                raise ConfigurationError(
+                    f"{text}. Fix the role, the url or pg_hba.conf; the call will be retried"
+                ) from error
+            raise DatabaseUnavailable(text) from error

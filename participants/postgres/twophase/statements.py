@@ -1,0 +1,507 @@
+"""SQL statements of the commit protocol, and the types of their results.
+
+They are sent as plain text, because PostgreSQL accepts no bind parameters in them. A gid is safe to
+quote because only names in the format of `Xid` are accepted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+
+import msgspec
+from psycopg import IsolationLevel
+
+from syncpoint.coordinator.errors import ProtocolError
+from syncpoint.coordinator.model import LogId, Xid
+from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
+
+from .replication import SHOW_WARNINGS
+from .responses import PostgresReply
+
+# Identifies the server in one round trip; sent once on every new connection.
+_SERVER_INFO = """
+SELECT pg_is_in_recovery(),
+       (SELECT system_identifier FROM pg_control_system()),
+       {timeline},
+       current_setting('synchronous_commit'),
+       current_setting('max_prepared_transactions'),
+       current_database(),
+       pg_backend_pid(),
+       (SELECT (extract(epoch FROM backend_start) * 1000000)::bigint
+          FROM pg_stat_get_activity(pg_backend_pid())),
+       {life}, {checkpoint}, {stats_reset}
+"""
+_TIMELINE = """CASE WHEN pg_is_in_recovery() THEN '00000000'
+            ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END"""
+_STATS_RESET = "(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) * 1000000)::bigint"
+# Only the checkpoint of a shutdown, or of the end of crash recovery, is its own redo point.
+_CHECKPOINT = "(SELECT next_xid || ':' || (checkpoint_lsn = redo_lsn) FROM pg_control_checkpoint())"
+SERVER_INFO_QUERIES = tuple(
+    _SERVER_INFO.format(
+        timeline=timeline, life=life, checkpoint=checkpoint, stats_reset=reset
+    ).encode()
+    for reset in (_STATS_RESET, "NULL")
+    for timeline, life, checkpoint in (
+        (_TIMELINE, INCARNATION, _CHECKPOINT),
+        # For roles without the privileges, and for servers that only emulate PostgreSQL.
+        (_TIMELINE, "NULL", "NULL"),
+        # For Amazon Aurora, whose functions of the WAL fail unless `wal_level` is `logical`. Its
+        # standbys share the primary's storage, so that a promotion begins no other timeline.
+        ("NULL", INCARNATION, "NULL"),
+    )
+)
+"""The queries that identify a server, to be tried in this order."""
+
+# Checks that the session is still in the branch that was begun, and whether it has written:
+# - A serializable branch counts as a writer, because its reads alone can make its commit fail.
+# - PREPARE makes the current role the owner of the branch, and other roles cannot complete it,
+#   so the current role must be the login role.
+# - Some effects get no xid before the commit: notifications (detected later through the
+#   snapshot xmax), writes to foreign tables, and functions called by WITH HOLD cursors.
+PRECOMMIT_CHECK = b"""
+SELECT current_setting('syncpoint.branch', true),
+       CASE WHEN current_setting('transaction_isolation') = 'serializable'
+            THEN pg_current_xact_id() ELSE pg_current_xact_id_if_assigned() END,
+       current_setting('synchronous_commit'),
+       current_user = session_user,
+       pg_snapshot_xmax(pg_current_snapshot()),
+       CASE WHEN EXISTS (SELECT FROM pg_foreign_table) THEN NULL ELSE 0 END,
+       false,
+       EXISTS (SELECT FROM pg_cursor() WHERE is_holdable AND creation_time >= now())
+"""
+
+# The same check, using pg_locks. A branch that wrote to a foreign table counts as a writer: the
+# foreign server commits with this one, so PREPARE must accept or reject it. So does a called
+# service's branch that holds explicit locks, which must last until the decision although its
+# session ends with the call.
+PRECOMMIT_CHECK_WITH_LOCKS = b"""
+SELECT current_setting('syncpoint.branch', true),
+       CASE WHEN current_setting('transaction_isolation') = 'serializable' OR writes_elsewhere
+                 OR current_setting('syncpoint.called', true) = 'yes' AND holds_more
+            THEN pg_current_xact_id() ELSE pg_current_xact_id_if_assigned() END,
+       current_setting('synchronous_commit'),
+       current_user = session_user,
+       pg_snapshot_xmax(pg_current_snapshot()),
+       foreign_servers,
+       writes_elsewhere,
+       EXISTS (SELECT FROM pg_cursor() WHERE is_holdable AND creation_time >= now())
+FROM (SELECT count(DISTINCT ftserver) AS foreign_servers,
+             bool_or(ftserver IS NOT NULL AND mode NOT IN ('AccessShareLock', 'RowShareLock'))
+                 AS writes_elsewhere,
+             bool_or(locktype = 'advisory' OR locktype = 'relation' AND mode <> 'AccessShareLock')
+                 AS holds_more
+      FROM pg_locks LEFT JOIN pg_foreign_table ON ftrelid = relation
+      WHERE pid = pg_backend_pid()) AS held
+"""
+
+DRAIN_CURSORS = b"""
+DO $$ DECLARE found text; held refcursor; BEGIN
+    FOR found IN SELECT name FROM pg_cursor() WHERE is_holdable AND creation_time >= now() LOOP
+        held := found;
+        MOVE FORWARD ALL FROM held;
+        CLOSE held;
+    END LOOP;
+END $$
+"""
+"""Runs the branch's WITH HOLD cursors to their end, as COMMIT would, and closes them."""
+
+# The check for a branch that is known to have written, sent in one message with PREPARE. The
+# PREPARE must reach the standby whatever the user has set. It is not visible there yet, so `on` is
+# as good as `remote_apply`, and setting it is cheaper than reading it first. Deferred constraints
+# run before the role is reset, since they may depend on it (row security).
+_WRITER_CHECK = """
+SET CONSTRAINTS ALL IMMEDIATE;
+SELECT current_setting('syncpoint.branch', true), pg_current_xact_id(),
+       set_config('synchronous_commit', 'on', true),
+       set_config('client_min_messages', 'notice', true)"""
+
+# Deferred constraints must run before the role is reset; they may depend on it (row security).
+CHECK_CONSTRAINTS = b"SET CONSTRAINTS ALL IMMEDIATE; "
+
+COMMIT = b"COMMIT"
+COMMIT_ONE_PHASE = f"{SHOW_WARNINGS}; COMMIT".encode()
+ROLLBACK = b"ROLLBACK"
+EMPTY_TRANSACTION = b"BEGIN; ROLLBACK"
+DEALLOCATE = b"DEALLOCATE ALL"
+PIN_BACKEND = b"BEGIN"
+UNLOCK = "pg_advisory_unlock_all()"
+REPLICATE = b"SET LOCAL synchronous_commit = on"
+REPLICATE_SESSION = b"SET synchronous_commit = on"
+REPLICATED = ("on", "remote_apply")
+CALL_LOCK_WAIT_FRACTION = 0.5
+"""The fraction of a call's remaining time that it may spend waiting for a lock."""
+
+
+class PostgresServerInfo(msgspec.Struct, frozen=True):
+    """Identity and settings of the server and the backend behind a connection."""
+
+    in_recovery: bool
+    system_identifier: int
+    timeline: int
+    synchronous_commit: str
+    max_prepared_transactions: int
+    database: str
+    process_id: int
+    backend_start_us: int
+    """Backend start in microseconds since the epoch, which guards against pid reuse; 0 if the
+    current role may not see it.
+    """
+    incarnation: int = 0
+    """Identifies one run of the server, from its start to its stop; 0 if unavailable."""
+    next_xid: int = 0
+    """The next xid at the server's last checkpoint. Every start makes a checkpoint before it
+    accepts connections.
+    """
+    may_change: bool = False
+    """True behind a pooler, which silently reconnects to the server's next incarnation."""
+    stats_reset_us: int = 0
+    """When the server's statistics were reset; 0 if unavailable. Crash recovery resets them, also
+    after the crash of one backend, which leaves `incarnation` unchanged.
+    """
+    is_startup_checkpoint: bool = False
+    """No checkpoint has followed the start, so `next_xid` is the first xid assigned since."""
+
+    def pinned(self) -> PostgresServerInfo:
+        """Return this info for a transaction that is verified to run on this server."""
+        return msgspec.structs.replace(self, may_change=False) if self.may_change else self
+
+    @property
+    def identity(self) -> str:
+        return f"postgresql:{self.system_identifier}:{self.database}"
+
+    @classmethod
+    def from_reply(cls, reply: PostgresReply) -> PostgresServerInfo:
+        recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
+            reply.rows[0]
+        )
+        incarnation, checkpoint, stats_reset = rest or (None, None, None)
+        epoch, xid, at_startup = (checkpoint or "0:0:false").split(":")
+        return cls(
+            in_recovery=recovery == "t",
+            system_identifier=int(system or 0),
+            timeline=int(timeline or "0", 16),
+            synchronous_commit=synchronous or "",
+            max_prepared_transactions=int(slots or 0),
+            database=database or "",
+            process_id=int(process or 0),
+            backend_start_us=int(backend_start or 0),
+            incarnation=int(incarnation or 0),
+            next_xid=(int(epoch) << 32) + int(xid),
+            stats_reset_us=int(stats_reset or 0),
+            is_startup_checkpoint=at_startup == "true",
+        )
+
+
+class PrecommitState(msgspec.Struct, frozen=True):
+    """Result of the pre-commit check of a branch.
+
+    Attributes:
+        marker: The branch id that BEGIN set; it is gone after a raw COMMIT or ROLLBACK.
+        xid8: The branch's xid, or None if it has not written.
+        replicated: The commit will wait for synchronous standbys.
+        login_role: The current role is the login role.
+        snapshot_xmax: No transaction with this xid or a higher one had completed.
+        foreign_servers: Number of foreign servers used, or None if the locks must be read.
+        has_foreign_writes: The branch has written to a foreign table.
+        has_cursors: WITH HOLD cursors are open.
+        is_same_server: False if a pooler has changed servers since the last identification.
+    """
+
+    marker: str
+    xid8: int | None
+    replicated: bool
+    login_role: bool
+    snapshot_xmax: int = 0
+    foreign_servers: int | None = 0
+    has_foreign_writes: bool = False
+    has_cursors: bool = False
+    is_same_server: bool = True
+
+    @classmethod
+    def from_reply(cls, reply: PostgresReply) -> PrecommitState:
+        row = reply.rows[0]
+        marker, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
+        return cls(
+            marker=marker or "",
+            xid8=None if xid8 is None else int(xid8),
+            replicated=synchronous in REPLICATED,
+            login_role=login_role == "t",
+            snapshot_xmax=int(xmax or 0),
+            foreign_servers=None if servers is None else int(servers),
+            has_foreign_writes=foreign_writes == "t",
+            has_cursors=cursors == "t",
+            is_same_server=same in ([], ["t"]),
+        )
+
+    @classmethod
+    def from_writer_reply(cls, reply: PostgresReply) -> PrecommitState:
+        """Parse the reply to `check_and_prepare`."""
+        marker, xid8, *_ = reply.rows[0]
+        return cls(marker=marker or "", xid8=int(xid8 or 0), replicated=True, login_role=True)
+
+
+class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
+    """Data in a vote that lets any process complete the branch; xid8 is 0 if it is read-only.
+
+    Stored by position. Earlier releases ignore `incarnation`.
+    """
+
+    xid8: int
+    system_identifier: int
+    timeline: int
+    incarnation: int = 0
+
+    @classmethod
+    def from_server(cls, xid8: int, server_info: PostgresServerInfo) -> PostgresBranchToken:
+        """Create the token for an xid that the given server assigned."""
+        incarnation = 0 if server_info.may_change else server_info.incarnation
+        return cls(xid8, server_info.system_identifier, server_info.timeline, incarnation)
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, token: bytes) -> PostgresBranchToken | None:
+        """Decode a token; return None for an empty one, as a branch found by recovery has."""
+        if not token:
+            return None
+        try:
+            return msgspec.msgpack.decode(token, type=cls)
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"{token!r} is not a token of a PostgreSQL branch") from error
+
+
+class VolatileXid(PostgresBranchToken, frozen=True):
+    """The xid of a transaction that may not have reached the disk. Never stored.
+
+    After a crash the server may assign the same xid to another transaction.
+    """
+
+    stats_reset_us: int = 0
+
+    @classmethod
+    def from_server(cls, xid8: int, server_info: PostgresServerInfo) -> VolatileXid:
+        """Describe an xid that the given server assigned."""
+        system, timeline = server_info.system_identifier, server_info.timeline
+        return cls(xid8, system, timeline, server_info.incarnation, server_info.stats_reset_us)
+
+    def is_valid_on(self, server: PostgresServerInfo) -> bool:
+        """Return True if the server has provably run without a crash since it assigned the xid."""
+        return bool(self.stats_reset_us) and self == self.from_server(self.xid8, server)
+
+
+InDoubtPrepare = PostgresBranchToken | PostgresServerInfo
+"""Identifies a PREPARE without a response: by its xid if known, else by its backend."""
+
+
+class BeginOptions(msgspec.Struct, frozen=True):
+    """Options for the BEGIN of each branch. Timeouts of None keep the server's setting.
+
+    They are applied with SET LOCAL, not `set_config`: a SELECT would take the snapshot, after which
+    the user could no longer choose an isolation level.
+    """
+
+    lock_timeout_ms: int | None = None
+    statement_timeout_ms: int | None = None
+    is_called: bool = False
+
+    def for_call(self, seconds: float) -> BeginOptions:
+        """Return the options for a called service's branch with `seconds` until its deadline.
+
+        The branch may wait for a row that another branch of its own transaction holds, which is an
+        undetected deadlock. The lock timeout fires before the deadline, so the cause is reported.
+        """
+        limit_ms = max(1, int(seconds * 1000 * CALL_LOCK_WAIT_FRACTION))
+        return BeginOptions(
+            min(self.lock_timeout_ms or limit_ms, limit_ms), self.statement_timeout_ms, True
+        )
+
+    def statement(
+        self, begin: str, xid: Xid, server_info: PostgresServerInfo, idle_limit_ms: int
+    ) -> bytes:
+        """Build one message with `begin`, the branch's marker and its local settings.
+
+        The idle limit makes the server drop the session and its locks if this process vanishes. If
+        `synchronous_commit` is on by default, the pre-commit check detects and undoes any change by
+        the user.
+        """
+        text = (
+            f"{begin}; SET LOCAL syncpoint.branch = {_gid(xid)}; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {idle_limit_ms:d}"
+        )
+        if server_info.synchronous_commit != "on":
+            apply = server_info.synchronous_commit == "remote_apply"
+            text += f"; SET LOCAL synchronous_commit = {'remote_apply' if apply else 'on'}"
+        if self.lock_timeout_ms is not None:
+            text += f"; SET LOCAL lock_timeout = {self.lock_timeout_ms:d}"
+        if self.is_called:
+            text += "; SET LOCAL syncpoint.called = 'yes'"
+        if self.statement_timeout_ms is not None:
+            text += f"; SET LOCAL statement_timeout = {self.statement_timeout_ms:d}"
+        return text.encode()
+
+
+def prepare(xid: Xid) -> bytes:
+    """Build PREPARE TRANSACTION, with replication warnings enabled whatever the user has set."""
+    return f"SET LOCAL client_min_messages = notice; PREPARE TRANSACTION {_gid(xid)}".encode()
+
+
+def check_and_prepare(xid: Xid, login_role: bytes, *, unlock: bool) -> bytes:
+    """Build the check and the PREPARE, in one message, of a branch known to have written.
+
+    With `unlock`, session-level advisory locks are released too.
+    """
+    check = f"{_WRITER_CHECK}, {UNLOCK}" if unlock else _WRITER_CHECK
+    return f"{check}; {login_role.decode()}; PREPARE TRANSACTION {_gid(xid)}".encode()
+
+
+def can_record_decision(may_write: str) -> bytes:
+    """Build the query, run inside a branch, for whether its commit can record the decision.
+
+    That needs READ COMMITTED, to see the log's current state, and no foreign tables, whose writes
+    commit in other databases and so must be prepared.
+    """
+    return (
+        "SELECT current_setting('transaction_isolation') = 'read committed', "
+        "NOT current_setting('transaction_read_only')::bool, "
+        f"NOT EXISTS (SELECT FROM pg_foreign_table), {may_write}"
+    ).encode()
+
+
+def commit_with_decision(xid: Xid, login_role: bytes, write: Callable[[str], str]) -> bytes:
+    """Build the message that records the decision and commits, or fails as a whole."""
+    has_marker = f"current_setting('syncpoint.branch', true) = {_gid(xid)}"
+    return (
+        f"SET CONSTRAINTS ALL IMMEDIATE; {login_role.decode()}; "
+        "SELECT set_config('synchronous_commit', 'on', true), "
+        f"set_config('client_min_messages', 'notice', true), {write(has_marker)}; COMMIT"
+    ).encode()
+
+
+def commit_prepared(xid: Xid) -> bytes:
+    return f"COMMIT PREPARED {_gid(xid)}".encode()
+
+
+def rollback_prepared(xid: Xid) -> bytes:
+    return f"ROLLBACK PREPARED {_gid(xid)}".encode()
+
+
+def same_server(server_info: PostgresServerInfo) -> str:
+    """Build a condition that holds only on the given server, until it restarts or crashes.
+
+    A direct connection ends with its server, so it needs no check.
+    """
+    if not server_info.may_change:
+        return "true"
+    if server_info.incarnation:
+        condition = f"{INCARNATION} = {server_info.incarnation:d}"
+    else:
+        condition = (
+            "(SELECT system_identifier FROM pg_control_system()) = "
+            f"{server_info.system_identifier:d} "
+            f"AND {_TIMELINE} = '{server_info.timeline:08X}'"
+        )
+    if server_info.stats_reset_us:
+        condition += f" AND {_STATS_RESET} = {server_info.stats_reset_us:d}"
+    return condition
+
+
+def precommit_check(server_info: PostgresServerInfo, *, with_locks: bool) -> bytes:
+    """Build the query for a `PrecommitState`; behind a pooler it also checks the server."""
+    query = PRECOMMIT_CHECK_WITH_LOCKS if with_locks else PRECOMMIT_CHECK
+    if not server_info.may_change:
+        return query
+    return b"SELECT *, %b FROM (%b) AS branch" % (same_server(server_info).encode(), query)
+
+
+def xact_status(xid8: int, server_info: PostgresServerInfo) -> bytes:
+    """Build the query for the status of an xid; it returns no row on another server."""
+    return f"SELECT pg_xact_status('{xid8:d}') WHERE {same_server(server_info)}".encode()
+
+
+SNAPSHOT_XMAX = b"SELECT pg_snapshot_xmax(pg_current_snapshot())"
+"""If the result is unchanged, no transaction with a newer xid has completed."""
+
+
+def terminate_by_xid(xid8: int, server_info: PostgresServerInfo) -> bytes:
+    """Build the query that terminates the backend, if any, that still runs a transaction.
+
+    `backend_xid` has only the lower 32 bits of the xid, but live transactions never share them.
+    """
+    return (
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+        f"WHERE datname = current_database() AND backend_xid = '{xid8 % 2**32:d}' "
+        f"AND {same_server(server_info)}"
+    ).encode()
+
+
+def terminate_process(process_id: int, backend_start_us: int) -> bytes:
+    """Build the query that terminates one backend; it returns no row if that has exited.
+
+    A backend with this pid that the role may not inspect returns a row but is not terminated.
+    """
+    return (
+        "SELECT CASE WHEN backend_start IS NOT NULL THEN pg_terminate_backend(pid) END "
+        f"FROM pg_stat_activity WHERE pid = {process_id:d} AND (backend_start IS NULL "
+        f"OR (extract(epoch FROM backend_start) * 1000000)::bigint = {backend_start_us:d})"
+    ).encode()
+
+
+def set_isolation_level(level: IsolationLevel | None) -> bytes:
+    """Build SET TRANSACTION for an isolation level; it must precede the first query."""
+    name = "READ COMMITTED" if level is None else level.name.replace("_", " ")
+    return f"SET TRANSACTION ISOLATION LEVEL {name}".encode()
+
+
+def set_read_only(value: bool | None) -> bytes:
+    return b"SET TRANSACTION READ ONLY" if value else b"SET TRANSACTION READ WRITE"
+
+
+def set_deferrable(value: bool | None) -> bytes:
+    return b"SET TRANSACTION DEFERRABLE" if value else b"SET TRANSACTION NOT DEFERRABLE"
+
+
+def has_written(tag: str) -> bool:
+    """Return True if the command tag shows changed rows, which implies an xid.
+
+    False proves nothing: a SELECT may call a function that writes.
+    """
+    return tag.startswith(("INSERT", "UPDATE", "DELETE", "MERGE")) and not tag.endswith(" 0")
+
+
+def ends_transaction(statement: bytes) -> bool:
+    """Return True if a protocol statement ends the session's transaction."""
+    return statement.endswith((COMMIT, ROLLBACK)) or b"PREPARE TRANSACTION" in statement
+
+
+def recover(log: LogId) -> bytes:
+    """Build the query for a log's prepared branches in this database.
+
+    The first row shows whether the server is a standby, and its used and total slots. It is part of
+    the same statement because on a standby the view is empty whatever the primary has prepared.
+    `starts_with` is used because `_` is a wildcard in LIKE.
+    """
+    prefix = _check_quotable(Xid.prefix(log))
+    return (
+        "SELECT pg_is_in_recovery(), count(*)::text, current_setting('max_prepared_transactions') "
+        "FROM pg_prepared_xacts UNION ALL "
+        "SELECT false, gid, NULL FROM pg_prepared_xacts "
+        f"WHERE database = current_database() AND starts_with(gid, '{prefix}')"
+    ).encode()
+
+
+@lru_cache(maxsize=1024)  # needed for a branch's BEGIN, PREPARE and COMMIT PREPARED
+def _gid(xid: Xid) -> str:
+    return f"'{_check_quotable(str(xid))}'"
+
+
+def _check_quotable(text: str) -> str:
+    """Return the text if it is safe between quotes; otherwise raise `ProtocolError`."""
+    if not _QUOTABLE.fullmatch(text):
+        raise ProtocolError(f"{text!r} cannot be quoted: it is not a Syncpoint branch name")
+    return text
+
+
+_QUOTABLE = re.compile("[0-9A-Za-z:-]+")

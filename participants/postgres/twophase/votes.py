@@ -1,0 +1,252 @@
+"""Build votes, and the reasons for a no vote.
+
+Server messages may quote row data, so the caller gets the message and the logs only the SQLSTATE.
+
+Hints for work that PostgreSQL cannot prepare. No I/O.
+
+A short transaction on this database alone commits without PREPARE, so the same work succeeds there.
+A trigger, function or library may have done the work without the user's knowledge.
+`docs/transactions.md` lists all cases.
+
+The pre-commit check, which reads a branch's state and readies it for PREPARE or COMMIT.
+
+If the database has foreign tables, the branch's locks are read too, because nothing else reveals
+writes to other databases. Otherwise that query is skipped: it costs more than all the rest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.model import BranchOutcome, BranchOutcomeKind, Vote, VoteKind, Xid
+from syncpoint.coordinator.runtime.log_setup import log_branch
+
+from ..connection.server_connection import ServerConnection
+from ..managed.base import BranchContext
+from . import statements
+from .replication import UNCONFIRMED
+from .responses import DatabaseUnavailable, PostgresReply, is_retryable
+from .statements import PostgresBranchToken, PostgresServerInfo, PrecommitState
+
+_ONE_PHASE_HINT = (
+    "do that work in a short transaction without other participants or an idempotency key"
+)
+_TEMP_TABLE_HINT = (
+    "a function or trigger may have used the temporary one. Hand the rows over as arrays "
+    "(INSERT ... SELECT * FROM unnest(%s::int[], %s::text[])), or put them into an UNLOGGED table"
+)
+_SNAPSHOT_HINT = "export the snapshot from a connection that takes no part in the transaction"
+
+_HINTS_BY_FUNCTION = {
+    "pgfdw_xact_callback": (
+        "make the database behind the foreign table a participant of its own, and work there "
+        "through its connection; a function, view or trigger may have used the table"
+    ),
+    "AtPrepare_Notify": (
+        "a trigger or function, such as that of a job queue, may have sent the notification. Send "
+        "it after the transaction (ALTER TABLE ... DISABLE TRIGGER stops a trigger), or "
+        f"{_ONE_PHASE_HINT}; "
+        "LISTEN on a connection of its own"
+    ),
+    "PreCommit_Portals": "CLOSE the cursor before the transaction ends, or declare it WITHOUT HOLD",
+    "AtPrepare_RelationMap": f"{_ONE_PHASE_HINT}: it has rewritten a table of the system's catalog",
+}
+_ADVISORY_LOCK_HINT = (
+    "take each advisory lock by pg_advisory_xact_lock alone, and not by pg_advisory_lock as well"
+)
+
+
+def prepare_error_hint(reply: PostgresReply) -> str:
+    """Return a workaround if the server refused to prepare, or an empty string.
+
+    The server function that raised the error identifies the case in any locale. Only
+    `PrepareTransaction` has two cases, which need the message text.
+    """
+    message = reply.message.lower()
+    if reply.sqlstate != "0A000" and not reply.sqlstate.startswith("HV"):
+        return ""
+    if reply.raised_in in _HINTS_BY_FUNCTION:
+        return _HINTS_BY_FUNCTION[reply.raised_in]
+    if reply.raised_in == "PrepareTransaction":
+        if "temporary" in message:
+            return _TEMP_TABLE_HINT
+        return (
+            _SNAPSHOT_HINT
+            if "exported snapshot" in message
+            else f"{_TEMP_TABLE_HINT}; or {_SNAPSHOT_HINT}"
+        )
+    if reply.raised_in in ("AtPrepare_Locks", "CheckForSessionAndXactLocks"):
+        return _ADVISORY_LOCK_HINT
+    # Extensions have their own messages, but never translate the command name.
+    is_user_error = reply.raised_in.startswith("exec_stmt_")
+    return _ONE_PHASE_HINT if "prepare" in message and not is_user_error else ""
+
+
+logger = logging.getLogger("syncpoint.postgres")
+
+STATEMENT_FAILED = "a statement failed, or the connection was lost"
+FOREIGN_WRITES_WARNING = (
+    "its writes through foreign tables may have been committed: check those databases"
+)
+RAW_COMMIT = "a COMMIT, ROLLBACK or RESET ALL was sent as text"
+
+
+class BranchRejected(Exception):
+    """Internal signal that a branch was rolled back and votes no.
+
+    Attributes:
+        vote: The ABORTED vote.
+        log_reason: The part of the reason that is safe to log.
+    """
+
+    def __init__(
+        self, reason: str, log_reason: str = STATEMENT_FAILED, *, retryable: bool = False
+    ) -> None:
+        super().__init__(reason)
+        self.log_reason = log_reason
+        self.vote = Vote(VoteKind.ABORTED, reason=reason, retryable=retryable)
+
+
+def raw_commit_reason(name: str) -> str:
+    """Explain a no vote of a branch whose marker setting has disappeared."""
+    return (
+        f"{RAW_COMMIT} to {name}, so that part of the work may no longer be in the transaction: "
+        "leave the end to the transactional function, use `async with connection.transaction()` "
+        "for a savepoint, and reset settings one by one"
+    )
+
+
+def decision_rejected_reason(name: str) -> str:
+    """Explain why a commit could not record the decision, if the log gives no better reason."""
+    return (
+        f"{name} did not take the decision: its transaction had changed its isolation level, or "
+        "there are foreign tables now"
+    )
+
+
+def log_rejection(name: str, xid: Xid, reason: str) -> None:
+    """Log why a branch cannot commit."""
+    log_branch(logger, logging.DEBUG, name, xid, "refused", "%s cannot commit: %s", reason=reason)
+
+
+def no_vote(name: str, xid: Xid, reply: PostgresReply) -> Vote:
+    """Build the ABORTED vote for a failed PREPARE or COMMIT."""
+    if reply.replication_unconfirmed:
+        reason = f"no synchronous standby of {name} confirmed the branch"
+        log_rejection(name, xid, reason)
+        return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
+    if reply.tag == "ROLLBACK":
+        reason = f"{name} had rolled the transaction back already"
+        log_rejection(name, xid, reason)
+    else:
+        hint = prepare_error_hint(reply)
+        reason = f"{name}: {reply}" + (f": {hint}" if hint else "")
+        log_rejection(name, xid, f"SQLSTATE {reply.sqlstate}")
+    return Vote(VoteKind.ABORTED, reason=reason, retryable=is_retryable(reply.sqlstate))
+
+
+def log_unconfirmed(name: str, xid: Xid) -> None:
+    """Log that the wait of a commit for the synchronous standbys was cancelled."""
+    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", "%s: %s", evidence=UNCONFIRMED)
+
+
+def failed_read_only_outcome(
+    name: str, xid: Xid, reply: PostgresReply, *, has_cursors: bool
+) -> BranchOutcome:
+    """Return the outcome of a read-only branch whose COMMIT failed after the decision.
+
+    Only work deferred to the commit, such as notifications, can have been lost.
+    """
+    if reply.connected and not is_retryable(reply.sqlstate):
+        evidence = f"work deferred to its commit, such as a notification, failed: {reply}"
+        return BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, evidence)
+    if has_cursors:
+        evidence = f"the commit-time work of its WITH HOLD cursors may be missing: {reply}"
+        return BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, evidence)
+    evidence = f"it had written nothing; a notification that it was to send may be missing: {reply}"
+    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", "%s: %s", evidence=evidence)
+    return BranchOutcome(BranchOutcomeKind.FINISHED, evidence)
+
+
+def encode_token(xid8: int, server_info: PostgresServerInfo) -> bytes:
+    """Encode the token that lets any process complete the branch; xid8 is 0 if it is read-only.
+
+    The pre-commit check must have run, because it verifies the server of a pooled session.
+    """
+    return PostgresBranchToken.from_server(xid8, server_info.pinned()).encode()
+
+
+class PrecommitChecker:
+    """Pre-commit checks for the branches of one participant.
+
+    Nothing sent here can commit, so every failure is a definite no and raises `BranchRejected`.
+    `identify` is `BranchCompleter.identify`.
+    """
+
+    def __init__(
+        self, participant: str, identify: Callable[[ServerConnection], Awaitable[None]]
+    ) -> None:
+        self._name = participant
+        self._identify = identify
+        self._has_foreign_tables = False
+        """True once a check has found foreign tables in the database."""
+
+    async def check(
+        self,
+        session: ServerConnection,
+        terms: BranchContext,
+        login_role: bytes,
+        *,
+        is_called: bool,
+        timeout: float,
+        first: bytes = b"",
+    ) -> PrecommitState:
+        """Run the SQL `first`, then return the state of the session's open branch.
+
+        Afterwards the login role is the current role, and the commit will wait for synchronous
+        standbys. `timeout` limits deferred work such as constraint triggers, in seconds.
+        """
+        if first:
+            await self._execute(session, first, timeout)
+        seconds = max(terms.seconds_left, 1.0)
+        with_locks = is_called or self._has_foreign_tables
+        state = await self._query_state(session, with_locks=with_locks, seconds=seconds)
+        if state.foreign_servers is None:
+            self._has_foreign_tables = True
+            state = await self._query_state(session, with_locks=True, seconds=seconds)
+        if state.marker != str(terms.xid):
+            raise BranchRejected(raw_commit_reason(self._name), RAW_COMMIT)
+        # Deferred constraints must fail here before foreign servers commit.
+        if not state.login_role or state.has_foreign_writes:
+            await self._execute(session, statements.CHECK_CONSTRAINTS + login_role, timeout)
+        if not state.is_same_server:
+            try:
+                await self._identify(session)
+            except (DatabaseUnavailable, ConfigurationError) as error:
+                retryable = isinstance(error, DatabaseUnavailable)
+                raise BranchRejected(str(error), str(error), retryable=retryable) from error
+        if not state.replicated:
+            await session.execute(statements.REPLICATE)
+        return state
+
+    async def _execute(self, session: ServerConnection, statement: bytes, timeout: float) -> None:
+        reply = await session.execute(statement, timeout)
+        if not reply.succeeded:
+            raise BranchRejected(
+                f"{self._name}: {reply}",
+                retryable=not reply.connected or is_retryable(reply.sqlstate),
+            )
+
+    async def _query_state(
+        self, session: ServerConnection, *, with_locks: bool, seconds: float
+    ) -> PrecommitState:
+        statement = statements.precommit_check(session.server_info, with_locks=with_locks)
+        reply = await session.execute(statement, seconds)
+        if not reply.succeeded:
+            raise BranchRejected(
+                f"{self._name} was lost before it prepared: {reply}",
+                retryable=not reply.connected or is_retryable(reply.sqlstate),
+            )
+        return PrecommitState.from_reply(reply)

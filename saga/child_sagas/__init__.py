@@ -1,0 +1,1 @@
+"""Linking, cancelling and looking up child sagas."""

@@ -1,0 +1,102 @@
+"""Look up the parent and the children of a saga in the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import msgspec
+
+from syncpoint.coordinator.errors import LogUnavailable, TransactionError
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.model import RunId
+
+from ..core.model import ChildLinked, ParentLink
+from ..core.state import SagaJournalState
+from ..journal.retention import get_purged_outcome, read_start_record
+from ..journal.store import find_run, read_entries
+
+CONCURRENT_READS = 20
+UNKNOWN_STATE = "UNKNOWN"
+
+
+class Relative(msgspec.Struct, frozen=True):
+    """The parent or a child of a saga, as shown to operators.
+
+    Attributes:
+        saga: Its saga id.
+        function: The name of its saga function.
+        state: Its state, or UNKNOWN if the log no longer has it or it cannot be read.
+        step: The parent's step that started the child.
+        detached: True if the child continues when the parent is compensated.
+        has_journal: False once its journal has been deleted.
+    """
+
+    saga: str
+    function: str
+    state: str
+    step: str
+    detached: bool
+    has_journal: bool
+
+
+def get_parent_link(run: SagaRun) -> ParentLink | None:
+    """Return the parent named in a start record; None if there is none or it is unreadable."""
+    try:
+        return read_start_record(run.start).parent
+    except ValueError:
+        return None
+
+
+def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
+    """Return whether the linked step started this run, rather than found it under the id."""
+    parent = get_parent_link(run)
+    if parent is not None:
+        return (parent.run, parent.step) == (parent_run, link.step)
+    # Release 0.2.0 and deleted journals name no parent, but an idempotency key identifies it.
+    return run.start.run == link.run or f"{parent_run}/{link.step}/" in link.saga
+
+
+async def find_parent(journal: Journal, run: SagaRun) -> Relative | None:
+    """Return the saga whose step started this one, if any. Raises `LogUnavailable`."""
+    parent = get_parent_link(run)
+    if parent is None:
+        return None
+    parent_run = await find_run(journal, parent.saga)
+    if parent_run is None or parent_run.start.run != parent.run:
+        return Relative(parent.saga, "", UNKNOWN_STATE, parent.step, parent.detached, False)
+    return await _describe(journal, parent_run, parent.step, detached=parent.detached)
+
+
+async def find_children(
+    journal: Journal, parent_run: RunId, links: Sequence[ChildLinked]
+) -> list[Relative]:
+    """Return the linked children that did start, in order. Raises `LogUnavailable`."""
+
+    async def find(link: ChildLinked) -> Relative | None:
+        run = await find_run(journal, link.saga)
+        if run is None or not is_child(run, parent_run, link):
+            return None
+        return await _describe(journal, run, link.step, detached=link.detached)
+
+    children: list[Relative] = []
+    for first in range(0, len(links), CONCURRENT_READS):
+        batch = await asyncio.gather(*map(find, links[first : first + CONCURRENT_READS]))
+        children += filter(None, batch)
+    return children
+
+
+async def _describe(journal: Journal, run: SagaRun, step: str, *, detached: bool) -> Relative:
+    try:
+        if run.is_forgotten:
+            state = str(get_purged_outcome(run).state)
+        else:
+            state = str(
+                SagaJournalState.from_entries(await read_entries(journal, run.start.run)).state
+            )
+    except LogUnavailable:
+        raise
+    except (ValueError, TransactionError):
+        state = UNKNOWN_STATE
+    start = run.start
+    return Relative(start.saga, start.definition, state, step, detached, not run.is_forgotten)

@@ -1,0 +1,1 @@
+"""The saga state machine and the journal model, without I/O."""

@@ -1,0 +1,237 @@
+"""Inputs and outputs of the saga state machine.
+
+An input reports what happened, and an action specifies what to do next. Both are immutable values.
+The events that are stored in the journal are in `saga.core.model`.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from syncpoint.coordinator.model import TransactionId
+
+from .commands import CommandResponse, FunctionOutcome, SagaCommand
+from .model import (
+    ChildLinked,
+    ChildRecord,
+    JournalEntry,
+    JournalEvent,
+    OperationKind,
+    SagaFinished,
+    StepId,
+    StepOutcome,
+    StepStarted,
+)
+
+# Inputs.
+
+
+class JournalLoaded(msgspec.Struct, frozen=True):
+    """The first input: all entries of the journal, or none for a new saga.
+
+    `clock_ms` is the current time, which shows whether the saga's deadline has passed.
+    """
+
+    entries: tuple[JournalEntry, ...] = ()
+    clock_ms: int = 0
+
+
+class ActivationCompleted(msgspec.Struct, frozen=True):
+    """The saga function ran until all its tasks were waiting, or until it ended.
+
+    `commands` are those that it issued, in order. Follows `StartFunction` or `ResumeFunction`.
+    """
+
+    commands: tuple[SagaCommand, ...] = ()
+    outcome: FunctionOutcome | None = None
+
+
+class ActivationFailed(msgspec.Struct, frozen=True, gc=False):
+    """The saga function cannot run in this process. Follows `StartFunction` or `ResumeFunction`."""
+
+    reason: str
+
+
+class CallCompleted(msgspec.Struct, frozen=True, gc=False):
+    """A `CallStep` ended at `clock_ms`; after `CancelOperation`, possibly with `StepAbandoned`.
+
+    Attributes:
+        counts: False for a failure that is an outage of the log or of a resource.
+        is_final: The failure would recur at every retry, such as a result that cannot be recorded.
+    """
+
+    step: StepId
+    operation: OperationKind
+    outcome: StepOutcome
+    clock_ms: int
+    counts: bool = True
+    is_final: bool = False
+
+
+class CallDeferred(msgspec.Struct, frozen=True, gc=False):
+    """A `CallStep` failed for lack of threads, files, memory or connections.
+
+    The step is called again, and nothing is written to the journal.
+    """
+
+    step: StepId
+    operation: OperationKind
+
+
+class StepFenced(msgspec.Struct, frozen=True, gc=False):
+    """Result of `FenceStep`. `result` is None if no attempt took effect or ever will."""
+
+    step: StepId
+    operation: OperationKind
+    result: bytes | None
+    clock_ms: int
+
+
+class TimerDue(msgspec.Struct, frozen=True, gc=False):
+    """The timer of a `StartTimer` has expired."""
+
+    sleep: StepId
+    clock_ms: int
+
+
+class EntryRecorded(msgspec.Struct, frozen=True, gc=False):
+    """The journal holds `entry` at `number`, from this writer or another.
+
+    It follows `AppendEntry`, but may also arrive without one, for example for an operator's entry.
+    """
+
+    number: int
+    entry: JournalEntry
+
+
+class JournalPurged(msgspec.Struct, frozen=True, gc=False):
+    """The run has been purged, so nothing can be appended to its journal."""
+
+
+class MarkerNeeded(msgspec.Struct, frozen=True):
+    """A step waits for a `FormatMarker` in the journal before it commits its result."""
+
+
+class ChildReported(msgspec.Struct, frozen=True, gc=False):
+    """A step is about to start a child saga, or a `StopChild` has made progress."""
+
+    record: ChildRecord
+
+
+SagaInput = (
+    JournalLoaded
+    | ChildReported
+    | MarkerNeeded
+    | ActivationCompleted
+    | ActivationFailed
+    | CallCompleted
+    | CallDeferred
+    | StepFenced
+    | TimerDue
+    | EntryRecorded
+    | JournalPurged
+)
+
+# Actions.
+
+
+class StartFunction(msgspec.Struct, frozen=True, gc=False):
+    """Start the saga function at this time. The next input must be the activation's result."""
+
+    clock_ms: int
+
+
+class ResumeFunction(msgspec.Struct, frozen=True, gc=False):
+    """Deliver a response to the saga function. The next input must be the activation's result."""
+
+    key: StepId
+    response: CommandResponse
+    clock_ms: int
+
+
+class AppendEntry(msgspec.Struct, frozen=True, gc=False):
+    """Write these events as entry `number`, retrying with the same bytes until the log responds.
+
+    The writer adds what the state machine cannot know: its token, its clock, and a new transaction
+    id in each `StepStarted`, `AttemptRetried` and `CompensationStarted` of a transactional step.
+    """
+
+    number: int
+    events: tuple[JournalEvent, ...]
+
+
+class CallStep(msgspec.Struct, frozen=True, gc=False):
+    """Run a step or its compensation. Its start is already in the journal.
+
+    Attributes:
+        attempt: The transaction to run it in, if it is transactional.
+        result: For a compensation, the step's result; None if the step's effect is unknown.
+        failures: The number of failures so far, which determines the backoff.
+    """
+
+    started: StepStarted
+    operation: OperationKind
+    attempt: TransactionId | None
+    result: bytes | None
+    failures: int
+
+
+class FenceStep(msgspec.Struct, frozen=True, gc=False):
+    """Prevent any call in progress from taking effect, and report whether one did.
+
+    For a transactional step this decides the attempt; for a barrier step it inserts the barrier
+    row.
+    """
+
+    started: StepStarted
+    operation: OperationKind
+    attempt: TransactionId | None
+
+
+class CancelOperation(msgspec.Struct, frozen=True, gc=False):
+    """Cancel a `CallStep`, which still reports its end, or a `StartTimer`, which does not."""
+
+    key: StepId
+
+
+class StopChild(msgspec.Struct, frozen=True, gc=False):
+    """Cancel a child saga and wait for its end; respond with `ChildReported`."""
+
+    link: ChildLinked
+
+
+class StartTimer(msgspec.Struct, frozen=True, gc=False):
+    """Respond with `TimerDue` at `due_ms`, in milliseconds since the epoch."""
+
+    sleep: StepId
+    due_ms: int
+
+
+class ReportOutcome(msgspec.Struct, frozen=True, gc=False):
+    """Report the saga's durable outcome to all waiters. They are notified of nothing else."""
+
+    done: SagaFinished
+
+
+class ReleaseSaga(msgspec.Struct, frozen=True, gc=False):
+    """Stop all work on this saga in this process, as a crash would.
+
+    Either another process has taken the saga over, or it is parked and `parked` is the reason. To
+    try again, load the journal into a new state machine.
+    """
+
+    parked: str = ""
+
+
+SagaAction = (
+    StartFunction
+    | ResumeFunction
+    | AppendEntry
+    | CallStep
+    | FenceStep
+    | CancelOperation
+    | StopChild
+    | StartTimer
+    | ReportOutcome
+    | ReleaseSaga
+)

@@ -1,0 +1,158 @@
+"""Validate operator actions and external events against the state of a saga.
+
+Each function takes the state of the whole journal and returns the event to append. The caller must
+append it as the very next entry, and validate again if another entry got there first. The names
+`cancel`, `compensate`, `resume` and `skip` appear in the HTTP API.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from syncpoint.coordinator.values.stored import to_plain
+
+from ..serialization.event_values import explain_invalid_event
+from .model import (
+    CancelRequested,
+    CompensationCause,
+    CompensationSkipped,
+    EventSent,
+    JournalEvent,
+    SagaCompensating,
+    SagaResumed,
+    SagaState,
+)
+from .state import SagaJournalState
+
+MAX_UNDELIVERED_EVENTS = 1000
+"""Limit on the events that a saga has been sent and has not yet received."""
+
+
+class InterventionResult(msgspec.Struct, frozen=True):
+    """The result of validating an operator action or an external event.
+
+    Attributes:
+        message: The effect of the request, or why it has none. It follows the saga's id in a
+            sentence.
+        event: The event to append, if any.
+        is_rejected: The request cannot be fulfilled, or not in this way.
+        is_too_late: The saga has progressed too far for the request.
+        is_key_conflict: The event's key was already used with a different value.
+    """
+
+    message: str
+    event: JournalEvent | None = None
+    is_rejected: bool = False
+    is_too_late: bool = False
+    is_key_conflict: bool = False
+
+
+def cancel(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
+    """Request compensation of a running saga, which is possible until its pivot starts."""
+    if result := _check_cancellable(state):
+        return result
+    if state.parked:
+        return InterventionResult(
+            f"is parked ({state.parked}), so no process would act on it: use `compensate`",
+            is_rejected=True,
+        )
+    return InterventionResult("has been asked to cancel", CancelRequested(by, reason))
+
+
+def compensate(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
+    """Compensate a parked saga from its journal alone, without running its function again."""
+    if result := _check_cancellable(state):
+        return result
+    if not state.parked:
+        return InterventionResult("is not parked: use `cancel` instead", is_rejected=True)
+    return InterventionResult(
+        "will be compensated", SagaCompensating(CompensationCause("Cancelled", f"{by}: {reason}"))
+    )
+
+
+def resume(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
+    """Resume a parked saga function, or compensations that failed too often."""
+    if state.done is not None:
+        return _already_ended(state, is_cancellation=False)
+    steps = state.steps.values()
+    if not state.parked and not any(step.is_parked and not step.undone for step in steps):
+        return InterventionResult("is not parked: there is nothing to resume")
+    return InterventionResult("has been resumed", SagaResumed(by, reason))
+
+
+def skip(state: SagaJournalState, step: str, by: str, reason: str) -> InterventionResult:
+    """Stop waiting for the compensation of a step, given by id or by unambiguous name."""
+    if state.done is not None:
+        return _already_ended(state, is_cancellation=False)
+    pending = [
+        candidate
+        for candidate in state.steps.values()
+        if not candidate.undone and (state.cause is not None or candidate.compensation is not None)
+    ]
+    matches = [candidate for candidate in pending if step in (candidate.id, candidate.started.name)]
+    if len(matches) == 1:
+        message = f"no longer waits for the compensation of {matches[0].id}"
+        return InterventionResult(message, CompensationSkipped(matches[0].id, by, reason))
+    ids = ", ".join(candidate.id for candidate in matches or pending)
+    if matches:
+        return InterventionResult(f"has several steps {step}: name one of {ids}", is_rejected=True)
+    return InterventionResult(
+        f"has no step {step} to compensate"
+        + (f", but {ids}" if ids else ": nothing is being compensated"),
+        is_rejected=True,
+    )
+
+
+def send(state: SagaJournalState, sent: EventSent) -> InterventionResult:
+    """Send an external event to the saga function, once per name and key.
+
+    A rejected event does not use up its key: a corrected one is stored under a derived key.
+    """
+    name, existing = sent.name, state.sent.get(sent.id)
+    if existing is not None:
+        before, now = (to_plain(event.value, reveal_secrets=True) for event in (existing, sent))
+        if before == now:
+            return InterventionResult(f"has already received this event {name}")
+        if sent.id in state.rejected:
+            return send(state, msgspec.structs.replace(sent, key=f"{sent.key} (corrected)"))
+        message = (
+            f"has already received an event {name} with the key {sent.key!r} and a different "
+            "value: each event needs its own key"
+        )
+        return InterventionResult(message, is_rejected=True, is_key_conflict=True)
+    if state.done is not None or state.cause is not None:
+        message = "is compensating" if state.done is None else f"has ended, {state.state}"
+        return InterventionResult(
+            f"{message}: it no longer accepts events", is_rejected=True, is_too_late=True
+        )
+    if state.idle is not None and name in state.idle.events:
+        mismatch = explain_invalid_event(state.event_schemas.get(name, b""), sent.value)
+        if mismatch:
+            return _rejected(f"expects a different value for event {name}: {mismatch}")
+    if len(state.undelivered) >= MAX_UNDELIVERED_EVENTS:
+        return _rejected(f"has {MAX_UNDELIVERED_EVENTS} undelivered events and accepts no more")
+    later = " when it is resumed, since it is parked" if state.parked else ""
+    return InterventionResult(f"will receive the event {name}{later}", sent)
+
+
+def _rejected(message: str) -> InterventionResult:
+    return InterventionResult(message, is_rejected=True)
+
+
+def _check_cancellable(state: SagaJournalState) -> InterventionResult | None:
+    if state.done is not None:
+        return _already_ended(state, is_cancellation=True)
+    if state.cause is not None:
+        return InterventionResult("is already compensating")
+    if state.pivot is not None:
+        name = state.pivot.started.name
+        return InterventionResult(
+            f"has started its pivot, {name}: nothing is undone after that, so it can only complete",
+            is_rejected=True,
+        )
+    return None
+
+
+def _already_ended(state: SagaJournalState, *, is_cancellation: bool) -> InterventionResult:
+    contradicts = is_cancellation and state.state is SagaState.COMPLETED
+    return InterventionResult(f"has ended: {state.state}", is_rejected=contradicts)

@@ -1,0 +1,147 @@
+"""Pure functions that derive a step's next action from the journal state.
+
+The state machine calls them after every event. They use no other state, so a process that takes
+over a saga continues exactly where the previous owner stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+
+from .commands import StepCommand
+from .events import CallStep
+from .model import DeclaredError, StepAbandoned, StepMode, StepOutcome, StepResult
+from .state import SagaJournalState, StepOperation, StepState
+
+MAX_STEPS = 10_000
+"""Limit per saga, because every takeover replays all steps."""
+
+
+class NextAction(StrEnum):
+    """The next action for a step. `next_action` returns it with the step's outcome, if any."""
+
+    WAIT = "wait"
+    CALL = "call"
+    """Call the step's function or its compensation."""
+    FENCE = "close"
+    """Prevent any call from still taking effect, and find out whether one did."""
+    RETRY = "retry"
+    """Record the next attempt of a transactional operation."""
+    STOP = "stop"
+    """Cancel the running call, whose result is no longer needed."""
+    COMPENSATE = "compensate"
+    END = "end"
+    """End the step with its outcome."""
+
+
+def explain_step_rejection(
+    state: SagaJournalState, command: StepCommand, batch: Sequence[StepCommand]
+) -> str:
+    """Return why the step may not start now, or an empty string if it may.
+
+    `batch` holds all steps that the function requested in this activation, including this one.
+    """
+    name, kind = command.name, command.kind
+    if command.missing_await:
+        return command.missing_await
+    if len(state.steps) >= MAX_STEPS:
+        return (
+            f"{name} would exceed the limit of {MAX_STEPS:,} steps per saga: end the loop, or let "
+            "the last step start another saga that continues the work"
+        )
+    if state.is_in_pivot:
+        return f"{name} cannot run concurrently with the pivot: await the pivot first"
+    if kind.pivot and state.is_past_pivot:
+        return f"{name} is a pivot, but the saga is already past its pivot: only one is allowed"
+    if kind.pivot:
+        concurrent = {other.step: other.name for other in batch if other is not command}
+        concurrent |= {step.id: step.started.name for step in state.open.values()}
+        if concurrent:
+            names = ", ".join(concurrent.values())
+            return f"{name} is the pivot and cannot run concurrently with {names}: await that first"
+        return ""
+    if kind.compensatable or kind.harmless or state.is_past_pivot:
+        return ""
+    return (
+        f"{name} has no compensation, and the saga may still have to be compensated: give it one, "
+        "declare it harmless=True, or call it after the pivot"
+    )
+
+
+def defers_cancellation(state: SagaJournalState, step: StepState) -> bool:
+    """Return whether the step must run to its result even if the awaiting task is cancelled."""
+    return step.started.kind.retriable or is_irrevocable(state, step)
+
+
+def is_irrevocable(state: SagaJournalState, step: StepState) -> bool:
+    """Return whether the step is retried until its outcome is known, and never compensated."""
+    return step.started.kind.pivot or state.is_past_pivot
+
+
+def next_action(state: SagaJournalState, step: StepState) -> tuple[NextAction, StepOutcome | None]:
+    """Return the next action for a step that has not ended, or whose compensation has started."""
+    if step.undone:
+        return NextAction.END, StepAbandoned() if step.is_abandoned else step.outcome
+    if step.compensation is not None:
+        return (
+            NextAction.WAIT if step.is_parked else _next_attempt_action(step, step.compensation)
+        ), None
+    operation = step.forward
+    if operation.in_flight is not None:
+        stops = isinstance(operation.in_flight, CallStep) and _is_unwanted(state, step)
+        return (NextAction.STOP if stops else NextAction.WAIT), None
+    if not operation.is_durable:
+        return NextAction.WAIT, None
+    outcome = _outcome_unless_applied(state, step)
+    if step.result is not None:
+        is_wanted = outcome is None or isinstance(outcome, DeclaredError)
+        if is_wanted or is_irrevocable(state, step):
+            return NextAction.END, StepResult(step.result)
+    elif outcome is None:
+        return _next_attempt_action(step, operation), None
+    elif not _may_have_happened(state, step):
+        return NextAction.END, outcome
+    elif step.mode is not StepMode.PLAIN:
+        return NextAction.FENCE, None
+    return (NextAction.COMPENSATE if step.started.kind.compensatable else NextAction.END), outcome
+
+
+def _next_attempt_action(step: StepState, operation: StepOperation) -> NextAction:
+    """Return the action for an attempt. A transaction is retried only after it has been fenced."""
+    if operation.in_flight is not None or not operation.is_durable:
+        return NextAction.WAIT
+    if step.mode is not StepMode.TRANSACTIONAL or not operation.called:
+        return NextAction.CALL
+    return NextAction.RETRY if operation.fenced else NextAction.FENCE
+
+
+def _outcome_unless_applied(state: SagaJournalState, step: StepState) -> StepOutcome | None:
+    """Return the step's outcome unless it proves to have taken effect; None to keep trying."""
+    if _is_unwanted(state, step):
+        return StepAbandoned()
+    if step.declared is not None or step.failure is None:
+        return step.declared
+    return step.failure if _is_exhausted(state, step) else None
+
+
+def _is_unwanted(state: SagaJournalState, step: StepState) -> bool:
+    return state.cause is not None or step.is_abandoned
+
+
+def _is_exhausted(state: SagaJournalState, step: StepState) -> bool:
+    kind = step.started.kind
+    if kind.retriable or state.is_past_pivot:
+        return False
+    if kind.pivot and kind.mode is StepMode.PLAIN:
+        return False  # its effect cannot be determined, and it must not be compensated
+    return 0 < kind.attempts <= step.forward.counted_failures
+
+
+def _may_have_happened(state: SagaJournalState, step: StepState) -> bool:
+    if not step.forward.called or step.forward.fenced:
+        return False
+    if step.mode is not StepMode.PLAIN or step.declared is None:
+        return True
+    # A declared error is definite for the key, but an earlier call may have caused it.
+    return step.in_doubt and not is_irrevocable(state, step)

@@ -1,0 +1,1091 @@
+"""The saga state machine: `SagaStateMachine.step(event) -> actions`.
+
+As in the two-phase commit state machine, a pair of phase and input that is absent from `RULES` is
+illegal: it raises `ProtocolError` and changes nothing. There is no clock, randomness or I/O, and
+steps are only names and bytes. The caller performs the actions in order and feeds each result back
+as an input. The result of `StartFunction` or `ResumeFunction` must be the very next input.
+
+Each new journal event is applied to `journal_state` and buffered in `_pending`. One append is in
+flight at a time, and the next one carries everything buffered meanwhile.
+
+`CallStep` is emitted only for a start that is durable, and only after this owner's `OwnerChanged`
+is durable. A step's next action depends on the journal state alone (`next_action`), so a takeover
+uses the same code as the first run.
+
+The saga function receives one response at a time, in journal order. During replay, each of its
+commands must match the next event in the journal.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from enum import StrEnum
+
+from syncpoint.coordinator.errors import ProtocolError
+from syncpoint.coordinator.model import MemberId
+from syncpoint.coordinator.values.stored import to_text
+
+from .child_rules import children_to_stop, should_record, waits_for_children
+from .children import ChildStopSchedule
+from .commands import (
+    AbandonCommand,
+    CommandResponse,
+    EventCommand,
+    EventDelivered,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
+    RecordCommand,
+    SagaCommand,
+    StepCommand,
+    StepRejected,
+    TimerCommand,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
+)
+from .event_delivery import EventValidations
+from .events import (
+    ActivationCompleted,
+    ActivationFailed,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CancelOperation,
+    ChildReported,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    JournalPurged,
+    MarkerNeeded,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaAction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    StepFenced,
+    StopChild,
+    TimerDue,
+)
+from .model import (
+    AttemptFailed,
+    AttemptRetried,
+    CancelRequested,
+    ChildLinked,
+    CompensationCause,
+    CompensationEnded,
+    CompensationSkipped,
+    CompensationStarted,
+    DeclaredError,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
+    FormatMarker,
+    JournalEntry,
+    JournalEvent,
+    OperationKind,
+    OwnerChanged,
+    ProgressReported,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    SentEventId,
+    StepAbandoned,
+    StepEnded,
+    StepFailure,
+    StepId,
+    StepMode,
+    StepOutcome,
+    StepResult,
+    StepStarted,
+    TimerFired,
+    TimerSpec,
+    VersionChosen,
+    WriterToken,
+)
+from .next_action import NextAction, defers_cancellation, explain_step_rejection, next_action
+from .state import SagaJournalState, StepOperation, StepState
+from .timers import TimerMismatch, TimerTracker
+
+MAX_EVENTS_PER_ENTRY = 12
+"""Each event can hold a value of 64 KiB, and an entry is limited to a megabyte."""
+
+MAX_ARGUMENT_CHARACTERS = 200
+"""Limit for a step's arguments in messages."""
+
+MIN_IDLE_MS = 1000
+"""A shorter sleep is not recorded as `SagaIdle`: it would end before an operator saw it."""
+
+DEADLINE = StepId("deadline")
+"""The timer key of the saga's deadline, and the `by` of the resulting cancellation."""
+
+
+class SagaPhase(StrEnum):
+    """The phase of a `SagaStateMachine`."""
+
+    NEW = "new"
+    IN_FUNCTION = "turning"
+    """An activation of the saga function is in progress."""
+    FORWARD = "forward"
+    BACKWARD = "backward"
+    ENDED = "ended"
+    PARKED = "parked"
+    RELEASED = "left"
+
+
+class SagaStateMachine:
+    """The state machine of one saga, for one period of ownership.
+
+    Args:
+        token: Identifies this owner's entries. It must be new for each takeover.
+        member: The owning member.
+        started_ms: The time at which the run's id was generated.
+        timeout: Seconds after `started_ms` at which the saga is cancelled.
+    """
+
+    def __init__(
+        self, token: WriterToken, member: MemberId, started_ms: int, timeout: float | None = None
+    ) -> None:
+        self.phase = SagaPhase.NEW
+        self.journal_state = SagaJournalState()
+        self._token = token
+        self._member = member
+        self._timeout = timeout
+        self._deadline_ms: int | None = None
+        """None if there is no deadline, or the journal already says that it has passed."""
+        self._deadline_fired = False
+        self._follows_timely_event = False
+        """The function's last response was an event that was sent before the deadline."""
+        self._follows_event = False
+        self._held_pivots: dict[StepId, StepCommand] = {}
+        """Pivots that wait for overdue timeouts to fire, since a started pivot ignores them."""
+        self._sent_ms: dict[SentEventId, int] = {}
+        self._timers = TimerTracker()
+        self._is_owner = False
+        self._clock_ms = started_ms
+        self._time_ms = started_ms
+        """The saga function's clock: the time of its last response."""
+        self._next_entry = 0
+        self._recorded_count = 0
+        self._durable_count = 0
+        """How many of the `_recorded_count` events of this owner are durable."""
+        self._pending: list[JournalEvent] = []
+        self._appending: tuple[JournalEvent, ...] = ()
+        self._history: deque[JournalEvent] = deque()
+        self._last_park_reason = ""
+        """The journal's latest reason for parking the saga function."""
+        self._immediate_responses: deque[tuple[StepId, CommandResponse]] = deque()
+        self._ready: dict[StepId, StepOutcome | TimerElapsed] = {}
+        self._timers_to_start: dict[StepId, int] = {}
+        self._started_timers: dict[StepId, int] = {}
+        """The due times of the timers that the engine was asked to start."""
+        self._awaited: dict[StepId, str] = {}
+        """The name of each event that the saga function waits for."""
+        self._validations = EventValidations()
+        self._outcome: FunctionOutcome | None = None
+        self._unobserved_failure: CompensationCause | None = None
+        self._child_stops = ChildStopSchedule()
+        self._actions: list[SagaAction] = []
+
+    def step(self, event: SagaInput) -> list[SagaAction]:
+        """Process one input and return the actions that the caller must perform.
+
+        Raises:
+            ProtocolError: The input is illegal in this phase. The state is unchanged.
+        """
+        rule = RULES.get((self.phase, type(event)))
+        if rule is None:
+            raise self._illegal_input(event)
+        rule(self, event)
+        actions, self._actions = self._actions, []
+        return actions
+
+    @property
+    def next_entry(self) -> int:
+        """The number of the first journal entry that has not been seen yet."""
+        return self._next_entry
+
+    @property
+    def is_written(self) -> bool:
+        """True if everything in `journal_state` is durable."""
+        return not self._appending and not self._pending
+
+    @property
+    def awaits_events(self) -> bool:
+        """True if an external event could resume the saga function."""
+        return bool(self._awaited) and self.phase is SagaPhase.FORWARD
+
+    # Replay of the journal.
+
+    def _on_journal_loaded(self, event: JournalLoaded) -> None:
+        for entry in event.entries:
+            self._history.extend(entry.events)
+            self._read_times(entry)
+        self._clock_ms = max(self._clock_ms, event.clock_ms)
+        self._timers = TimerTracker(self._history)
+        self._validations = EventValidations(self._history)
+        self._next_entry = len(event.entries)
+        last = self._history[-1] if self._history else None
+        if isinstance(last, SagaFinished):
+            self.phase = SagaPhase.ENDED
+            self._emit(ReportOutcome(last))
+            return
+        for recorded in self._history:
+            if isinstance(recorded, SagaParked) and recorded.step is None:
+                self._last_park_reason = recorded.reason
+            elif isinstance(recorded, OwnerChanged | SagaResumed):
+                self._last_park_reason = ""
+        self._pending.append(OwnerChanged(self._member))
+        self._recorded_count = 1
+        if not any(isinstance(recorded, SagaCompensating) for recorded in self._history):
+            self.phase = SagaPhase.IN_FUNCTION
+            if self._timeout is not None and not any(map(_is_deadline_cancellation, self._history)):
+                self._deadline_ms = self._time_ms + round(self._timeout * 1000)
+                self._timers_to_start[DEADLINE] = self._deadline_ms
+            self._emit(StartFunction(self._time_ms))
+            return
+        for recorded in self._history:
+            self.journal_state.apply(recorded, durable=True)
+        self._history.clear()
+        self.phase = SagaPhase.BACKWARD
+        self._advance()
+
+    def _read_times(self, entry: JournalEntry) -> None:
+        self._clock_ms = max(self._clock_ms, entry.clock_ms)
+        for event in entry.events:
+            if isinstance(event, EventSent):
+                self._sent_ms.setdefault(event.id, entry.clock_ms)
+
+    def _replay_next(self) -> None:
+        """Replay the next event, delivering it to the saga function if it is a response."""
+        event = self._history.popleft()
+        match event:
+            case StepEnded(step, response, clock_ms):
+                if (
+                    isinstance(response, StepAbandoned)
+                    and not self.journal_state.touch_step(step).is_abandoned
+                ):
+                    return self._park_diverged(event)
+                self.journal_state.apply(event, durable=True)
+                self._timers.next_turn()
+                return self._deliver(step, response, clock_ms)
+            case TimerFired():
+                return self._replay_firing(event)
+            case EventReceived(awaited, sent, clock_ms):
+                if (
+                    self._awaited.pop(awaited, None) is None
+                    or sent not in self.journal_state.undelivered
+                ):
+                    return self._park_diverged(event)
+                arrived = self._event_response(self.journal_state.undelivered[sent])
+                self.journal_state.apply(event, durable=True)
+                self._timers.next_turn()
+                return self._deliver(awaited, arrived, clock_ms)
+            case StepStarted() | VersionChosen() | EventAwaited():
+                return self._park_diverged(event)
+        return self._apply_external(event)
+
+    def _replay_firing(self, firing: TimerFired) -> None:
+        try:
+            key = self._timers.match(firing)
+        except TimerMismatch as mismatch:
+            if isinstance(self._outcome, FunctionRaised):
+                return self._park_diverged(firing)
+            return self._park(str(mismatch))
+        del self._timers_to_start[key]
+        self.journal_state.apply(firing, durable=True)
+        fired = self._timers.fire(key, firing.clock_ms)
+        return self._deliver(key, TimerElapsed(fired.is_early), firing.clock_ms)
+
+    def _verify_timers(self, *, exceeds_journal: bool) -> bool:
+        """Park the saga if a firing may have gone to the wrong timer; return False if parked."""
+        if self.phase is SagaPhase.FORWARD:
+            try:
+                self._timers.verify_turn(exceeds_journal=exceeds_journal)
+            except TimerMismatch as mismatch:
+                self._park(str(mismatch))
+        return self.phase is SagaPhase.FORWARD
+
+    def _peek_function_event(self) -> JournalEvent | None:
+        """Apply external events up to the function's next command or response, and return that."""
+        while self._history and not isinstance(self._history[0], _FUNCTION_EVENTS):
+            self._apply_external(self._history.popleft())
+        return self._history[0] if self._history else None
+
+    def _park_diverged(
+        self, expected: JournalEvent, behavior: str = "requests nothing more"
+    ) -> None:
+        if isinstance(self._outcome, FunctionRaised):
+            behavior = f"raised {_format_cause(self._outcome.cause)}"
+        self._park(
+            f"the saga function has changed: the journal has {_format_event(expected)} "
+            "next, and the "
+            f"function {behavior}; use `sagas.version` where new code takes a different path"
+        )
+
+    # Commands of the saga function.
+
+    def _on_activation_completed(self, event: ActivationCompleted) -> None:
+        steps = [command for command in event.commands if isinstance(command, StepCommand)]
+        has_duplicate = any(command.step in self.journal_state.steps for command in steps)
+        if has_duplicate or self._outcome is not None:
+            raise self._illegal_input(event)
+        self.phase = SagaPhase.FORWARD
+        for issued in event.commands:
+            if self.phase is SagaPhase.FORWARD:
+                self._handle_command(issued, steps)
+        self._outcome = event.outcome
+        if (
+            not self._immediate_responses
+        ):  # a version or a rejection is delivered within the activation
+            self._verify_timers(
+                exceeds_journal=event.outcome is not None and not self.journal_state.open
+            )
+        self._advance()
+
+    def _on_activation_failed(self, event: ActivationFailed) -> None:
+        self.phase = SagaPhase.FORWARD
+        self._park(event.reason)
+        self._advance()
+
+    def _handle_command(self, command: SagaCommand, steps: Sequence[StepCommand]) -> None:
+        match command:
+            case StepCommand():
+                self._handle_step_command(command, steps)
+            case TimerCommand(sleep, seconds, kind):
+                timer = TimerSpec(kind, round(seconds * 1000))
+                self._timers_to_start[sleep] = self._timers.start(sleep, timer, self._time_ms)
+            case EventCommand():
+                self._handle_event_command(command)
+            case VersionCommand(key, name, newest):
+                self._handle_version_command(key, name, newest)
+            case AbandonCommand(key):
+                self._abandon(key)
+            case RecordCommand(event):
+                self._record_optional(event)
+
+    def _handle_step_command(self, command: StepCommand, batch: Sequence[StepCommand]) -> None:
+        expected = self._peek_function_event()
+        if isinstance(expected, StepStarted) and expected.step == command.step:
+            self.journal_state.apply(self._history.popleft(), durable=True)
+            return
+        reason = explain_step_rejection(self.journal_state, command, batch)
+        if reason:
+            self._immediate_responses.append((command.step, StepRejected(reason)))
+        elif command.kind.pivot and not self._follows_event and self._has_overdue_timeout():
+            self._held_pivots[command.step] = command
+            if expected is None:  # 0.2.0 would expect the pivot's start here, and park the saga
+                self._record_marker()
+        elif expected is not None:
+            self._park_diverged(expected, f"requests {_format_call(command)}")
+        elif self._may_exceed_journal():
+            self._record(
+                StepStarted(
+                    command.step,
+                    command.name,
+                    command.arguments,
+                    command.kind,
+                    context=command.context,
+                )
+            )
+
+    def _has_overdue_timeout(self) -> bool:
+        """Compare recorded times only, so that a replay holds the same pivots."""
+        return self._timers.has_overdue_timeout(self._time_ms)
+
+    def _may_exceed_journal(self) -> bool:
+        if self._timers.has_unconfirmed_firing:
+            return self._verify_timers(exceeds_journal=True)
+        return self.phase is SagaPhase.FORWARD
+
+    def _handle_event_command(self, command: EventCommand) -> None:
+        expected = self._peek_function_event()
+        if isinstance(expected, EventAwaited) and expected.event == command.event:
+            self.journal_state.apply(self._history.popleft(), durable=True)
+        elif expected is not None:
+            return self._park_diverged(expected, f"waits for event {command.name}")
+        elif self._may_exceed_journal():
+            self._record(EventAwaited(command.event, command.name, command.schema))
+        self._awaited[command.event] = command.name
+        return None
+
+    def _record_optional(self, event: ProgressReported | EventRejected | EventValidated) -> None:
+        """Record an optional event, unless an earlier execution of the function already did."""
+        if self._peek_function_event() is None and self.phase is SagaPhase.FORWARD:
+            if isinstance(event, ProgressReported):
+                is_known = event.value == self.journal_state.progress
+            else:
+                is_known = event.sent in self.journal_state.rejected
+            if not is_known:
+                self._record(event)
+
+    def _handle_version_command(self, key: StepId, name: str, newest: int) -> None:
+        expected, number = (
+            self._peek_function_event(),
+            0,
+        )  # 0: older code passed this point without asking
+        if isinstance(expected, VersionChosen) and expected.key == key:
+            self._history.popleft()
+            number = expected.number
+        elif expected is None and self.phase is SagaPhase.FORWARD:
+            number = newest
+            self._record(VersionChosen(key, name, number))
+        self._immediate_responses.append((key, VersionResponse(number)))
+
+    def _abandon(self, key: StepId) -> None:
+        step = self.journal_state.touch_step(key) if key in self.journal_state.steps else None
+        if self._held_pivots.pop(key, None) is not None:
+            self._immediate_responses.append((key, StepAbandoned()))
+        elif step is None:
+            self._timers.cancel(key)
+            self._timers_to_start.pop(key, None)
+            self._awaited.pop(key, None)
+            self._ready.pop(key, None)
+            if self._started_timers.pop(key, None) is not None:
+                self._emit(CancelOperation(key))
+        elif not defers_cancellation(self.journal_state, step):
+            step.is_abandoned = True
+            self._ready.pop(key, None)
+
+    # Responses to the saga function.
+
+    def _deliver(self, key: StepId, response: CommandResponse, time_ms: int) -> None:
+        self._time_ms = max(self._time_ms, time_ms)
+        if not isinstance(response, VersionResponse | StepRejected):
+            self._follows_event = isinstance(response, EventDelivered)
+        if self._outcome is None:
+            self.phase = SagaPhase.IN_FUNCTION
+            self._emit(ResumeFunction(key, response, self._time_ms))
+        elif isinstance(response, StepFailure):
+            self._unobserved_failure = self._unobserved_failure or CompensationCause(
+                response.error, response.message
+            )
+        elif isinstance(response, DeclaredError):
+            name = self.journal_state.touch_step(key).started.name
+            self._unobserved_failure = self._unobserved_failure or CompensationCause(
+                "", "", name, response.value
+            )
+
+    def _deliver_ready(self) -> None:
+        key = next(iter(self._ready))
+        response = self._ready.pop(key)
+        time_ms = max(self._time_ms, self._clock_ms)
+        self._save_timers()
+        self._follows_timely_event = False
+        if isinstance(response, TimerElapsed):
+            fired = self._timers.fire(key, time_ms)
+            response = TimerElapsed(fired.is_early)
+            self._record(TimerFired(key, time_ms, fired.origin))
+        else:
+            self._timers.next_turn()
+            self._record(StepEnded(key, response, time_ms))
+        self._deliver(key, response, time_ms)
+
+    def _next_deliverable_event(self) -> tuple[StepId, EventSent] | None:
+        """Return the earliest awaited event and its wait, unless a timer was due before it."""
+        if self._outcome is None and self._awaited:
+            for sent in self.journal_state.undelivered.values():
+                for key, name in self._awaited.items():
+                    if sent.name == name:
+                        due_ms = self._timers.earliest_due_ms()
+                        is_first = due_ms is None or self._sent_ms[sent.id] <= due_ms
+                        return (key, sent) if is_first else None
+        return None
+
+    def _save_timers(self) -> None:
+        for record in self._timers.unsaved():
+            self._record(record)
+
+    def _event_response(self, sent: EventSent) -> EventDelivered:
+        return self._validations.deliver(sent, self.journal_state.event_schemas.get(sent.name, b""))
+
+    def _deliver_event(self, key: StepId, sent: EventSent) -> None:
+        time_ms = max(self._time_ms, self._clock_ms)
+        del self._awaited[key]
+        self._save_timers()
+        self._timers.next_turn()
+        self._follows_timely_event = self._is_timely(sent)
+        self._record(EventReceived(key, sent.id, time_ms))
+        self._deliver(key, self._event_response(sent), time_ms)
+
+    # Inputs from the engine and the log.
+
+    def _on_call_completed(self, event: CallCompleted) -> None:
+        step, operation_state = self._find_in_flight(event, CallStep, CancelOperation)
+        if event.operation is OperationKind.COMPENSATION and isinstance(
+            event.outcome, DeclaredError
+        ):
+            raise self._illegal_input(event)
+        operation_state.in_flight = None
+        self._clock_ms = max(self._clock_ms, event.clock_ms)
+        if not step.undone:  # otherwise an operator has skipped its compensation
+            self._apply_call_outcome(step, event)
+        is_forward = self.phase is SagaPhase.FORWARD
+        if event.is_final and is_forward and defers_cancellation(self.journal_state, step):
+            assert isinstance(event.outcome, StepFailure)
+            self._park(
+                f"{step.started.name} would be retried indefinitely: {event.outcome.message}"
+            )
+        self._advance()
+
+    def _apply_call_outcome(self, step: StepState, event: CallCompleted) -> None:
+        match event.outcome:
+            case StepFailure() as failure:
+                self._record(AttemptFailed(step.id, event.operation, failure, event.counts))
+                self._park_if_exhausted(step, failure)
+            case StepResult(value) if event.operation is OperationKind.STEP:
+                step.result = value
+            case StepResult():
+                self._record(CompensationEnded(step.id))
+            case DeclaredError() as declared if step.id in self.journal_state.children.attached:
+                self._record(AttemptFailed(step.id, event.operation, declared, counts=False))
+            case DeclaredError() as declared if step.mode is StepMode.PLAIN:
+                step.declared = declared
+            case DeclaredError() as declared:
+                self._record(AttemptFailed(step.id, event.operation, declared, counts=False))
+            case StepAbandoned():
+                step.in_doubt = True
+
+    def _park_if_exhausted(self, step: StepState, failure: StepFailure) -> None:
+        limit = step.started.kind.compensation_attempts
+        if step.compensation is not None and limit and step.compensation.counted_failures >= limit:
+            last_error = ": ".join(filter(None, (failure.error, failure.message)))
+            reason = (
+                f"the compensation of {step.started.name} failed {limit} times, last: {last_error}"
+            )
+            self._record(SagaParked(reason, step.id))
+
+    def _on_call_deferred(self, event: CallDeferred) -> None:
+        """Schedule another call. As after a crash, the first call may have taken effect."""
+        step, operation_state = self._find_in_flight(event, CallStep, CancelOperation)
+        operation_state.in_flight = None
+        operation_state.failures += 1
+        step.in_doubt |= event.operation is OperationKind.STEP
+        self._advance()
+
+    def _on_step_fenced(self, event: StepFenced) -> None:
+        step, operation_state = self._find_in_flight(event, FenceStep)
+        operation_state.in_flight = None
+        operation_state.fenced = True
+        self._clock_ms = max(self._clock_ms, event.clock_ms)
+        if event.operation is OperationKind.STEP:
+            step.result = event.result
+        elif event.result is not None and not step.undone:
+            self._record(CompensationEnded(step.id))
+        self._advance()
+
+    def _on_child_reported(self, event: ChildReported) -> None:
+        record = event.record
+        if record.step not in self.journal_state.steps:
+            raise self._illegal_input(event)
+        if isinstance(record, ChildLinked):
+            if should_record(self.journal_state, record):
+                self._record(record)
+        elif self.journal_state.children.is_attached((record.step, record.saga)):
+            self._record(record)
+        self._advance()
+
+    def _on_marker_needed(self, event: MarkerNeeded) -> None:
+        self._record_marker()
+        self._advance()
+
+    def _record_marker(self) -> None:
+        is_ending = bool(self._appending) and isinstance(self._appending[-1], SagaFinished)
+        if not (self.journal_state.has_marker or is_ending):
+            self._record(FormatMarker())
+
+    def _find_in_flight(
+        self, event: CallCompleted | CallDeferred | StepFenced, *actions: type
+    ) -> tuple[StepState, StepOperation]:
+        step = self.journal_state.steps.get(event.step)
+        operation_state = None if step is None else step.get_operation(event.operation)
+        if (
+            step is None
+            or operation_state is None
+            or not isinstance(operation_state.in_flight, actions)
+        ):
+            raise self._illegal_input(event)
+        self.journal_state.touch_step(event.step)
+        return step, operation_state
+
+    def _on_timer_due(self, event: TimerDue) -> None:
+        self._clock_ms = max(self._clock_ms, event.clock_ms)
+        if self._started_timers.pop(event.sleep, None) is not None:
+            if event.sleep == DEADLINE:
+                self._deadline_fired = True
+            else:
+                self._fire_up_to(event.sleep)
+        self._advance()
+
+    def _fire_up_to(self, sleep: StepId) -> None:
+        """Queue a timer behind those due earlier, since overdue timers fire in any order."""
+        due_ms = self._timers.open[sleep].due_ms
+        earlier = [
+            key for key, ms in self._started_timers.items() if ms < due_ms and key != DEADLINE
+        ]
+        for key in sorted(earlier, key=self._started_timers.__getitem__):
+            del self._started_timers[key]
+            self._emit(CancelOperation(key))
+            self._ready[key] = TimerElapsed()
+        self._ready[sleep] = TimerElapsed()
+
+    def _on_entry_recorded(self, event: EntryRecorded) -> None:
+        is_own = event.entry.token == self._token
+        if event.number > self._next_entry or (
+            is_own and event.number == self._next_entry and not self._appending
+        ):
+            raise self._illegal_input(event)
+        if event.number < self._next_entry:
+            return  # already seen
+        self._next_entry += 1
+        self._read_times(event.entry)
+        appended, self._appending = self._appending, ()
+        if is_own:
+            self._confirm(event.entry)
+        elif self._is_overtaken_by(event.entry):
+            self._release()
+        else:
+            self._pending[:0] = [
+                journal_event
+                for journal_event in appended
+                if not isinstance(journal_event, SagaFinished)
+            ]
+            for journal_event in event.entry.events:
+                self._apply_external(journal_event)
+        if self.phase in (SagaPhase.FORWARD, SagaPhase.BACKWARD):
+            self._advance()
+
+    def _is_overtaken_by(self, entry: JournalEntry) -> bool:
+        """Return whether another writer's entry means that this owner must release the saga."""
+        if any(isinstance(event, OwnerChanged) for event in entry.events):
+            return True
+        return not self._is_owner and not _has_only_external_events(entry)
+
+    def _on_entry_recorded_while_parked(self, event: EntryRecorded) -> None:
+        """Release the saga once the park is durable, or once another writer has taken charge."""
+        if event.number < self._next_entry:
+            return
+        self._next_entry += 1
+        appended, self._appending = self._appending, ()
+        if _has_only_external_events(
+            event.entry
+        ):  # an event's sender does not check whether the saga is parked
+            self._pending[:0] = appended
+        if self._pending and (
+            event.entry.token == self._token or _has_only_external_events(event.entry)
+        ):
+            self._flush()
+        else:
+            self._release(self.journal_state.parked)
+
+    def _confirm(self, entry: JournalEntry) -> None:
+        """Handle a durable entry of this owner: the operations that it starts may now run."""
+        self._durable_count += len(entry.events)
+        for event in entry.events:
+            match event:
+                case StepEnded():
+                    pass  # already delivered to the saga function
+                case OwnerChanged():
+                    self._is_owner = True
+                case StepStarted(step, attempt=attempt):
+                    self.journal_state.touch_step(step).forward.mark_durable(attempt)
+                case AttemptRetried(step, operation, attempt):
+                    self.journal_state.touch_operation(step, operation).mark_durable(attempt)
+                case CompensationStarted(step, attempt=attempt):
+                    self.journal_state.touch_operation(
+                        step, OperationKind.COMPENSATION
+                    ).mark_durable(attempt)
+                case ChildLinked(step, saga):
+                    self.journal_state.children.written.add((step, saga))
+                case FormatMarker():
+                    self.journal_state.is_marker_written = True
+                case SagaFinished():
+                    self.journal_state.apply(event, durable=True)
+                    self.phase = SagaPhase.ENDED
+                    self._emit(ReportOutcome(event))
+
+    def _apply_external(self, event: JournalEvent) -> None:
+        """Apply a durable event that does not involve the saga function, such as an operator's."""
+        self.journal_state.apply(event, durable=True)
+        match event:
+            case CompensationSkipped(step) if (
+                self.journal_state.skipped and self.journal_state.skipped[-1] is event
+            ):
+                self._stop_compensating(self.journal_state.touch_step(step))
+                if self.phase is SagaPhase.FORWARD:
+                    # The skipped step's effect remains, so the saga must not complete normally.
+                    self._start_compensation(
+                        CompensationCause("Skipped", f"{event.by}: {event.reason}")
+                    )
+            case CancelRequested() if self.phase is SagaPhase.FORWARD:
+                pivot = self.journal_state.pivot
+                if pivot is None or not pivot.forward.is_durable:
+                    self._start_compensation(_cancellation_cause(event))
+            case SagaCompensating() if self.phase is SagaPhase.FORWARD:  # requested by an operator
+                self._enter_backward_phase()
+
+    def _stop_compensating(self, step: StepState) -> None:
+        if step.compensation is not None and isinstance(step.compensation.in_flight, CallStep):
+            step.compensation.in_flight = CancelOperation(step.id)
+            self._emit(step.compensation.in_flight)
+
+    def _on_journal_purged(self, event: JournalPurged) -> None:
+        self._release()
+
+    def _release(self, parked: str = "") -> None:
+        self.phase = SagaPhase.RELEASED
+        self._emit(ReleaseSaga(parked))
+
+    def _ignore(self, event: SagaInput) -> None:
+        pass
+
+    # Deriving the next actions.
+
+    def _advance(self) -> None:
+        """Make all progress that the current state allows."""
+        while self.phase is SagaPhase.FORWARD:
+            if self._immediate_responses:
+                key, reply = self._immediate_responses.popleft()
+                self._deliver(key, reply, self._time_ms)
+            elif self._held_pivots and self._outcome is None and not self._has_overdue_timeout():
+                command = self._held_pivots.pop(next(iter(self._held_pivots)))
+                self._handle_step_command(command, [command])
+            elif self._history:
+                self._replay_next()
+            elif self._outcome is None and self._must_time_out():
+                self._time_out()
+            elif arrival := self._next_deliverable_event():
+                self._deliver_event(*arrival)
+            elif self._ready:
+                self._deliver_ready()
+            else:
+                if self._outcome is not None:
+                    self._handle_function_outcome(self._outcome)
+                if self._must_time_out():
+                    self._time_out()
+                self._schedule_work()
+                if not self._ready:
+                    break
+        if self.phase is SagaPhase.BACKWARD:
+            self._schedule_work()
+        if self.phase in (SagaPhase.FORWARD, SagaPhase.BACKWARD, SagaPhase.PARKED):
+            self._flush()
+
+    def _handle_function_outcome(self, outcome: FunctionOutcome) -> None:
+        """Compensate or park the saga if its function ended with a failure."""
+        cause = outcome.cause if isinstance(outcome, FunctionRaised) else self._unobserved_failure
+        if cause is None or self.journal_state.is_in_pivot:
+            return
+        if self.journal_state.is_past_pivot:
+            self._park(
+                "past the pivot nothing is compensated, but the saga function raised "
+                f"{_format_cause(cause)}"
+            )
+        else:
+            self._start_compensation(cause)
+
+    def _is_timely(self, sent: EventSent) -> bool:
+        return self._deadline_ms is not None and self._sent_ms[sent.id] <= self._deadline_ms
+
+    def _must_time_out(self) -> bool:
+        """Return True if the saga's deadline has passed and nothing takes precedence over it."""
+        deadline_ms = self._deadline_ms
+        if deadline_ms is None or not (self._deadline_fired or self._clock_ms > deadline_ms):
+            return False
+        if self._appending and isinstance(self._appending[-1], SagaFinished):
+            return False
+        pivot = self.journal_state.pivot
+        if pivot is not None and not pivot.has_ended:
+            # Once its start may be in the journal, the pivot's outcome decides.
+            return pivot.started in self._pending and not self._follows_timely_event
+        if self._outcome is not None:
+            return not self._follows_timely_event or bool(self.journal_state.open)
+        timely = {
+            sent.name for sent in self.journal_state.undelivered.values() if self._is_timely(sent)
+        }
+        due_ms = self._timers.earliest_due_ms()
+        may_await = due_ms is not None and due_ms <= deadline_ms
+        return not (timely and (may_await or timely.intersection(self._awaited.values())))
+
+    def _time_out(self) -> None:
+        """Cancel the saga at its deadline. Past the pivot, the request is only recorded."""
+        if self.phase is SagaPhase.FORWARD:
+            self._deadline_ms = None
+            steps = [
+                step.started.name for step in self.journal_state.open.values() if not step.has_ended
+            ]
+            unfinished = f", and {', '.join(dict.fromkeys(steps))} had not ended" if steps else ""
+            request = CancelRequested(
+                DEADLINE, f"it took longer than {self._timeout:.10g} s{unfinished}"
+            )
+            self._record(request)
+            if not self.journal_state.is_past_pivot:
+                self._start_compensation(_cancellation_cause(request))
+
+    def _start_compensation(self, cause: CompensationCause) -> None:
+        self._enter_backward_phase()
+        self._record(SagaCompensating(cause))
+
+    def _enter_backward_phase(self) -> None:
+        """Stop running the saga function, and withdraw the steps whose start is still buffered."""
+        self.phase = SagaPhase.BACKWARD
+        for event in self._pending:
+            if isinstance(event, StepStarted):
+                self.journal_state.withdraw(event.step)
+                self._durable_count += 1
+        self._pending = [
+            pending for pending in self._pending if not isinstance(pending, StepStarted)
+        ]
+        for step in self.journal_state.open.values():
+            step.fence_after = None
+        self._child_stops.discard_waiting()
+        for sleep in self._started_timers:
+            self._emit(CancelOperation(sleep))
+        self._started_timers.clear()
+        self._timers_to_start.clear()
+        self._awaited.clear()
+        self._history.clear()
+        self._ready.clear()
+
+    def _park(self, reason: str) -> None:
+        self._history.clear()
+        if self._last_park_reason == reason and not self._is_owner:
+            return self._release(reason)  # the journal already records this reason
+        self._record(SagaParked(reason))
+        self.phase = SagaPhase.PARKED
+        return None
+
+    def _schedule_work(self) -> None:
+        """Emit the actions that are due and not yet in flight."""
+        if self._timers_to_start and self.phase is SagaPhase.FORWARD:
+            self._save_timers()
+            for sleep, due_ms in self._timers_to_start.items():
+                self._emit(StartTimer(sleep, due_ms))
+            self._started_timers |= self._timers_to_start
+            self._timers_to_start.clear()
+        if (
+            self.phase is SagaPhase.FORWARD
+            and self._outcome is None
+            and not self.journal_state.open
+        ):
+            self._record_idle()
+        if not self._is_owner:
+            return
+        is_backward = self.phase is SagaPhase.BACKWARD
+        for step in self.journal_state.take_dirty():
+            if is_backward and step.undone:
+                continue
+            if step.id in self.journal_state.children.attached:
+                stopped = children_to_stop(
+                    self.journal_state, step, *next_action(self.journal_state, step)
+                )
+                self._child_stops.add(stopped, self._recorded_count)
+            if not step.has_ended or (is_backward and step.compensation is not None):
+                self._advance_step(step)
+        for step in self.journal_state.take_compensable() if is_backward else ():
+            self._record(CompensationStarted(step.id, step.result))
+        for link in self._child_stops.take_due(self._durable_count):
+            self._emit(StopChild(link))
+
+    def _record_idle(self) -> None:
+        """Record for operators what the function waits for, unless it is only a short sleep."""
+        due = [due_ms for sleep, due_ms in self._started_timers.items() if sleep != DEADLINE]
+        idle = SagaIdle(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
+        time_ms = max(self._time_ms, self._clock_ms)
+        is_long = bool(idle.events) or (due and min(due) - time_ms >= MIN_IDLE_MS)
+        if is_long and idle != self.journal_state.idle:
+            self._record(idle)
+
+    def _advance_step(self, step: StepState) -> None:
+        action, response = next_action(self.journal_state, step)
+        if action is NextAction.WAIT or waits_for_children(
+            self.journal_state, step, action, response
+        ):
+            return
+        is_compensating = step.compensation is not None
+        operation = OperationKind.COMPENSATION if is_compensating else OperationKind.STEP
+        operation_state = step.compensation or step.forward
+        match action:
+            case NextAction.CALL:
+                self._call(step, operation, operation_state)
+            case NextAction.END if self.phase is SagaPhase.BACKWARD:
+                self._record(CompensationEnded(step.id, needed=False))
+            case NextAction.END if response is not None:
+                self._ready[step.id] = response
+            case NextAction.FENCE:
+                self._fence(step, operation, operation_state)
+            case NextAction.RETRY:
+                self._record(AttemptRetried(step.id, operation))
+            case NextAction.STOP:
+                operation_state.in_flight = CancelOperation(step.id)
+                self._emit(operation_state.in_flight)
+            case NextAction.COMPENSATE:
+                outcome = None if self.phase is SagaPhase.BACKWARD else response
+                self._record(CompensationStarted(step.id, step.result, outcome=outcome))
+
+    def _call(
+        self, step: StepState, operation: OperationKind, operation_state: StepOperation
+    ) -> None:
+        operation_state.called = True
+        result = step.result if operation is OperationKind.COMPENSATION else None
+        operation_state.in_flight = CallStep(
+            step.started, operation, operation_state.attempt, result, operation_state.failures
+        )
+        self._emit(operation_state.in_flight)
+
+    def _fence(
+        self, step: StepState, operation: OperationKind, operation_state: StepOperation
+    ) -> None:
+        """Fence a step once the reason is durable; otherwise a new owner would call it again."""
+        if step.fence_after is None:
+            step.fence_after = self._recorded_count
+        if self._durable_count >= step.fence_after:
+            step.fence_after = None
+            operation_state.in_flight = FenceStep(step.started, operation, operation_state.attempt)
+            self._emit(operation_state.in_flight)
+        else:
+            self.journal_state.touch_step(step.id)  # keep it dirty
+
+    # Writing the journal.
+
+    def _record(self, event: JournalEvent) -> None:
+        """Apply an event and buffer it for the next append."""
+        self.journal_state.apply(event, durable=False)
+        self._pending.append(event)
+        self._recorded_count += 1
+
+    def _flush(self) -> None:
+        """Append as many buffered events as fit in an entry, unless an append is in flight."""
+        if self._appending:
+            return
+        events = self._pending[:MAX_EVENTS_PER_ENTRY]
+        self._pending = self._pending[MAX_EVENTS_PER_ENTRY:]
+        done = None if self._pending else self._final_event()
+        if done is not None:
+            events.append(done)
+        if events:
+            self._appending = tuple(events)
+            self._emit(AppendEntry(self._next_entry, self._appending))
+
+    def _final_event(self) -> SagaFinished | None:
+        """Return the saga's final event if no work remains, or None."""
+        if self.phase is SagaPhase.FORWARD and isinstance(self._outcome, FunctionReturned):
+            if not self.journal_state.open and self._unobserved_failure is None:
+                return SagaFinished(SagaState.COMPLETED, self._outcome.value)
+        elif self.phase is SagaPhase.BACKWARD and self.journal_state.is_undone:
+            skipped = (*self.journal_state.skipped, *self.journal_state.children.skipped)
+            state = SagaState.FAILED_TO_COMPENSATE if skipped else SagaState.COMPENSATED
+            return SagaFinished(state, cause=self.journal_state.cause, skipped=skipped)
+        return None
+
+    def _emit(self, action: SagaAction) -> None:
+        self._actions.append(action)
+
+    def _illegal_input(self, event: SagaInput) -> ProtocolError:
+        return ProtocolError(f"{event!r} is illegal for {self!r}")
+
+    def __repr__(self) -> str:
+        steps = self.journal_state.steps.values()
+        ended = sum(step.has_ended for step in steps)
+        return f"<Saga {self.phase} entry {self._next_entry}, {ended}/{len(steps)} steps ended>"
+
+
+_FUNCTION_EVENTS = (StepStarted, StepEnded, TimerFired, VersionChosen, EventAwaited, EventReceived)
+
+
+def _has_only_external_events(entry: JournalEntry) -> bool:
+    """Return whether the entry only sends events, and so comes from no owner or operator."""
+    return all(isinstance(event, EventSent) for event in entry.events)
+
+
+def _is_deadline_cancellation(event: JournalEvent) -> bool:
+    return isinstance(event, CancelRequested) and event.by == DEADLINE
+
+
+def _cancellation_cause(request: CancelRequested) -> CompensationCause:
+    return CompensationCause("Cancelled", f"{request.by}: {request.reason}")
+
+
+def _format_cause(cause: CompensationCause) -> str:
+    return ": ".join(filter(None, (cause.error or cause.step, cause.message)))
+
+
+def _format_call(step: StepStarted | StepCommand) -> str:
+    return f"step {step.name} with {to_text(step.arguments):.{MAX_ARGUMENT_CHARACTERS}}"
+
+
+def _format_event(event: JournalEvent) -> str:
+    match event:
+        case StepStarted():
+            return _format_call(event)
+        case StepEnded(step, response):
+            return f"{type(response).__name__} of step {step}"
+        case TimerFired(sleep):
+            return f"the end of sleep {sleep}"
+        case VersionChosen(_, name):
+            return f"the version check {name!r}"
+        case EventAwaited(_, name):
+            return f"the wait for event {name}"
+        case EventReceived(_, (name, _)):
+            return f"event {name}"
+    return type(event).__name__
+
+
+_S = SagaStateMachine
+
+RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
+    (SagaPhase.NEW, JournalLoaded): _S._on_journal_loaded,
+    # No other input is accepted until the activation has ended.
+    (SagaPhase.IN_FUNCTION, ActivationCompleted): _S._on_activation_completed,
+    (SagaPhase.IN_FUNCTION, ActivationFailed): _S._on_activation_failed,
+    (SagaPhase.FORWARD, CallCompleted): _S._on_call_completed,
+    (SagaPhase.FORWARD, CallDeferred): _S._on_call_deferred,
+    (SagaPhase.FORWARD, StepFenced): _S._on_step_fenced,
+    (SagaPhase.FORWARD, ChildReported): _S._on_child_reported,
+    (SagaPhase.FORWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.FORWARD, TimerDue): _S._on_timer_due,
+    (SagaPhase.FORWARD, EntryRecorded): _S._on_entry_recorded,
+    (SagaPhase.FORWARD, JournalPurged): _S._on_journal_purged,
+    # ActivationCompleted is absent: a compensating saga never runs its function again.
+    (SagaPhase.BACKWARD, CallCompleted): _S._on_call_completed,
+    (SagaPhase.BACKWARD, CallDeferred): _S._on_call_deferred,
+    (SagaPhase.BACKWARD, StepFenced): _S._on_step_fenced,
+    (SagaPhase.BACKWARD, ChildReported): _S._on_child_reported,
+    (SagaPhase.BACKWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.BACKWARD, TimerDue): _S._ignore,
+    (SagaPhase.BACKWARD, EntryRecorded): _S._on_entry_recorded,
+    (SagaPhase.BACKWARD, JournalPurged): _S._on_journal_purged,
+    (SagaPhase.PARKED, CallCompleted): _S._ignore,
+    (SagaPhase.PARKED, CallDeferred): _S._ignore,
+    (SagaPhase.PARKED, StepFenced): _S._ignore,
+    (SagaPhase.PARKED, ChildReported): _S._ignore,
+    (SagaPhase.PARKED, MarkerNeeded): _S._ignore,
+    (SagaPhase.PARKED, TimerDue): _S._ignore,
+    (SagaPhase.PARKED, EntryRecorded): _S._on_entry_recorded_while_parked,
+    (SagaPhase.PARKED, JournalPurged): _S._on_journal_purged,
+}
+"""The handler of every legal pair of phase and input. The final phases ignore late inputs."""
+
+for _phase in (SagaPhase.ENDED, SagaPhase.RELEASED):
+    RULES |= {
+        (_phase, event): _S._ignore
+        for event in (
+            CallCompleted,
+            CallDeferred,
+            StepFenced,
+            ChildReported,
+            MarkerNeeded,
+            TimerDue,
+            EntryRecorded,
+            JournalPurged,
+        )
+    }

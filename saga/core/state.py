@@ -1,0 +1,445 @@
+"""The state of a saga, folded from the events of its journal.
+
+`SagaJournalState.apply` is the only code in which a journal event changes state, whether it was
+read or is about to be written. It needs neither the saga function nor the definitions, so any
+reader of a journal can determine the state of its saga.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from syncpoint.coordinator.errors import ProtocolError
+from syncpoint.coordinator.model import TransactionId
+
+from .children import ChildSagaState
+from .events import SagaAction
+from .model import (
+    AttemptFailed,
+    AttemptRetried,
+    CancelRequested,
+    ChildBlocked,
+    ChildEnded,
+    ChildLinked,
+    ChildRecord,
+    CompensationCause,
+    CompensationEnded,
+    CompensationSkipped,
+    CompensationStarted,
+    DeclaredError,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
+    FormatMarker,
+    JournalEntry,
+    JournalEvent,
+    OperationKind,
+    OwnerChanged,
+    ProgressReported,
+    SagaCompensating,
+    SagaFinished,
+    SagaIdle,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    SentEventId,
+    StepEnded,
+    StepFailure,
+    StepId,
+    StepMode,
+    StepOutcome,
+    StepResult,
+    StepStarted,
+    TimerFired,
+    VersionChosen,
+)
+
+
+class StepOperation:
+    """The state of a step's forward action or of its compensation.
+
+    Attributes:
+        is_durable: The journal holds the start of the current attempt.
+        called: The current attempt may have taken effect.
+        fenced: The current attempt has not taken effect and no longer can.
+        failures: The number of failures since an operator last resumed the saga.
+        counted_failures: The number of those failures that use up an attempt.
+        in_flight: The action that this owner's engine is performing for the operation.
+    """
+
+    __slots__ = (
+        "attempt",
+        "called",
+        "counted_failures",
+        "failures",
+        "fenced",
+        "in_flight",
+        "is_durable",
+    )
+
+    def __init__(self, attempt: TransactionId | None, *, durable: bool) -> None:
+        self.failures = 0
+        self.counted_failures = 0
+        self.in_flight: SagaAction | None = None
+        self.start_attempt(attempt, durable=durable)
+
+    def start_attempt(self, attempt: TransactionId | None, *, durable: bool) -> None:
+        """Start a new attempt. One that was read from the journal may already have been called."""
+        self.attempt = attempt
+        self.is_durable = durable
+        self.called = durable
+        self.fenced = False
+
+    def mark_durable(self, attempt: TransactionId | None) -> None:
+        """Note that this owner's start event is durable, so the first call may be made."""
+        self.attempt = attempt
+        self.is_durable = True
+
+
+class StepState:
+    """The state of one call of a step.
+
+    Attributes:
+        position: The position of its start event in the journal.
+        ended_at: The position of its end event, if it succeeded.
+        result: Set once the step is known to have taken effect.
+        in_doubt: An earlier call may have taken effect, whatever a later one returns.
+        undone: No effect of the step remains, or its compensation was skipped.
+        fence_after: The number of events that must be durable before the step is fenced.
+    """
+
+    __slots__ = (
+        "compensation",
+        "declared",
+        "ended_at",
+        "failure",
+        "fence_after",
+        "forward",
+        "has_ended",
+        "in_doubt",
+        "is_abandoned",
+        "is_parked",
+        "outcome",
+        "position",
+        "result",
+        "started",
+        "undone",
+    )
+
+    def __init__(self, started: StepStarted, position: int, *, durable: bool) -> None:
+        self.started = started
+        self.position = position
+        self.forward = StepOperation(started.attempt, durable=durable)
+        self.compensation: StepOperation | None = None
+        self.in_doubt = durable
+        self.result: bytes | None = None
+        self.declared: DeclaredError | None = None
+        self.failure: StepFailure | None = None
+        self.outcome: StepOutcome | None = None
+        self.ended_at: int | None = None
+        self.has_ended = False
+        self.is_abandoned = False
+        self.is_parked = False
+        self.undone = False
+        self.fence_after: int | None = None
+
+    @property
+    def id(self) -> StepId:
+        return self.started.step
+
+    @property
+    def mode(self) -> StepMode:
+        return self.started.kind.mode
+
+    def get_operation(self, operation: OperationKind) -> StepOperation | None:
+        return self.forward if operation is OperationKind.STEP else self.compensation
+
+
+class SagaJournalState:
+    """The state of a saga according to its journal."""
+
+    def __init__(self) -> None:
+        self.steps: dict[StepId, StepState] = {}
+        self.open: dict[StepId, StepState] = {}
+        """The steps whose outcome is not yet in the journal."""
+        self.dirty: dict[StepId, StepState] = {}
+        """The steps whose next action may have changed since the state machine last checked."""
+        self._not_undone: dict[StepId, StepState] = {}
+        self._succeeded: list[StepState] = []
+        """In order of completion, without those that `take_compensable` has returned."""
+        self.cause: CompensationCause | None = None
+        """The reason for compensation; None while the saga runs forward."""
+        self.skipped: list[CompensationSkipped] = []
+        self.parked = ""
+        """The reason why the saga function is parked; empty if it is not."""
+        self.done: SagaFinished | None = None
+        self.pivot: StepState | None = None
+        """The pivot step once it has started; None again if it failed."""
+        self.sent: dict[SentEventId, EventSent] = {}
+        """The events that were sent to the saga."""
+        self.undelivered: dict[SentEventId, EventSent] = {}
+        """The sent events that the saga function has not received."""
+        self.rejected: set[SentEventId] = set()
+        """The sent events that the saga function received and could not decode."""
+        self.event_schemas: dict[str, bytes] = {}
+        """The schema that the saga function last expected, by event name."""
+        self.progress: bytes | None = None
+        self.idle: SagaIdle | None = None
+        """The events and the time that the saga function waits for while no step runs."""
+        self.children = ChildSagaState()
+        self.entries = 0
+        """The number of entries that `apply_entries` has read."""
+        self.has_marker = False
+        self.is_marker_written = False
+        self._position = 0
+
+    @classmethod
+    def from_entries(cls, entries: Iterable[JournalEntry]) -> SagaJournalState:
+        """Fold the entries of a journal, starting with its first one."""
+        state = cls()
+        state.apply_entries(entries)
+        return state
+
+    def apply_entries(self, entries: Iterable[JournalEntry]) -> None:
+        """Apply the entries that follow those already read."""
+        for entry in entries:
+            self.entries += 1
+            for event in entry.events:
+                self.apply(event, durable=True)
+
+    @property
+    def is_past_pivot(self) -> bool:
+        return self.pivot is not None and self.pivot.has_ended
+
+    @property
+    def is_in_pivot(self) -> bool:
+        return self.pivot is not None and not self.pivot.has_ended
+
+    @property
+    def state(self) -> SagaState:
+        if self.done is not None:
+            return self.done.state
+        if self.cause is None:
+            return SagaState.RUNNING
+        if self.children.blocked:
+            return SagaState.FAILED_TO_COMPENSATE
+        remaining = self.steps_to_undo()
+        is_blocked = any(step.is_parked for step in remaining) and all(
+            step.is_parked or (step.has_ended and step.compensation is None) for step in remaining
+        )
+        return SagaState.FAILED_TO_COMPENSATE if is_blocked else SagaState.COMPENSATING
+
+    def steps_to_undo(self) -> list[StepState]:
+        """Return the steps that may have an effect to undo if the saga is compensated."""
+        return list(self._not_undone.values())
+
+    @property
+    def is_undone(self) -> bool:
+        """True if no step remains to be undone."""
+        return not self._not_undone
+
+    def take_compensable(self) -> list[StepState]:
+        """Return, once each, the successful steps whose compensation may start now.
+
+        Step B depends on A if A had ended when B started, and A's compensation waits for B's.
+        """
+        if self.children.attached:
+            return []
+        newest = next(reversed(self._not_undone.values())).position if self._not_undone else 0
+        ready = []
+        while self._succeeded:
+            step = self._succeeded[-1]
+            if not step.undone and step.compensation is None:
+                if step.ended_at is None or step.ended_at <= newest:
+                    break
+                ready.append(step)
+            self._succeeded.pop()
+        return sorted(ready, key=_start_position)
+
+    def apply(self, event: JournalEvent, *, durable: bool) -> None:
+        """Apply the next journal event. `durable` is False if it has yet to be written.
+
+        Raises:
+            ProtocolError: The event refers to a step that never started.
+        """
+        self._position += 1
+        if isinstance(event, _ENDS_IDLE):
+            self.idle = None
+        match event:
+            case StepStarted():
+                step = StepState(event, self._position, durable=durable)
+                self.steps[event.step] = self.open[event.step] = step
+                self.dirty[event.step] = self._not_undone[event.step] = step
+                if event.kind.pivot:
+                    self.pivot = step
+            case StepEnded():
+                self._apply_end(event)
+            case AttemptRetried(_, operation, attempt):
+                self.touch_operation(event.step, operation).start_attempt(attempt, durable=durable)
+            case AttemptFailed():
+                self._apply_failure(event)
+            case CompensationStarted():
+                step = self.touch_step(event.step)
+                step.compensation = StepOperation(event.attempt, durable=durable)
+                step.result, step.outcome = event.result, event.outcome
+            case CompensationEnded():
+                self._mark_undone(self.touch_step(event.step))
+            case SagaCompensating(cause):
+                self.cause, self.parked = cause, ""
+                for step in self.steps_to_undo():
+                    self._mark_undone_if_no_compensation(step)
+                self.dirty = dict(self.steps)
+            case ChildLinked() | ChildBlocked() | ChildEnded():
+                self._apply_child(event, durable=durable)
+            case CompensationSkipped():
+                self._skip(event)
+            case SagaParked(reason, None):
+                self.parked = reason
+            case SagaParked(_, str() as step_id):
+                self.touch_step(step_id).is_parked = True
+            case SagaResumed():
+                self._resume()
+            case SagaFinished():
+                self.done = event
+            case FormatMarker():
+                self.has_marker = True
+                self.is_marker_written |= durable
+            case OwnerChanged():
+                self.parked = ""
+            case _:
+                self._apply_other(event)
+
+    def _apply_other(self, event: JournalEvent) -> None:
+        match event:
+            case EventSent() if event.id not in self.sent:
+                self.sent[event.id] = self.undelivered[event.id] = event
+            case EventAwaited(_, name, schema):
+                self.event_schemas[name] = schema
+            case EventReceived(_, sent):
+                if self.undelivered.pop(sent, None) is None:
+                    raise ProtocolError(f"event {sent[0]} was received, but never sent")
+            case ProgressReported(value):
+                self.progress = value
+            case SagaIdle():
+                self.idle = event
+            case EventRejected(sent):
+                self.rejected.add(sent)
+            case (
+                EventSent() | EventValidated() | TimerFired() | VersionChosen() | CancelRequested()
+            ):
+                pass  # the state machine handles these
+
+    def assign_attempt_ids(
+        self, events: Iterable[JournalEvent], generate_id: Callable[[], TransactionId]
+    ) -> tuple[JournalEvent, ...]:
+        """Return the events for writing, with a new id for each transaction that they start."""
+        named: list[JournalEvent] = []
+        for event in events:
+            if (
+                isinstance(event, (StepStarted, AttemptRetried, CompensationStarted))
+                and self.steps[event.step].mode is StepMode.TRANSACTIONAL
+            ):
+                event = msgspec.structs.replace(event, attempt=generate_id())
+            named.append(event)
+        return tuple(named)
+
+    def withdraw(self, step: StepId) -> None:
+        """Remove a step whose `StepStarted` event was never written."""
+        if self.open.pop(step, None) is None:
+            raise ProtocolError(f"step {step} has ended, and cannot be withdrawn")
+        del self._not_undone[step]
+        self.dirty.pop(step, None)
+        if self.pivot is self.steps.pop(step):
+            self.pivot = None
+
+    def take_dirty(self) -> list[StepState]:
+        """Return the dirty steps in start order, and clear the set."""
+        stirred, self.dirty = self.dirty, {}
+        return sorted(stirred.values(), key=_start_position)
+
+    def touch_step(self, step: StepId) -> StepState:
+        """Return a step that the caller will modify, and mark it dirty."""
+        state = self.steps.get(step)
+        if state is None:
+            raise ProtocolError(f"step {step} is in the journal, but never started")
+        self.dirty[step] = state
+        return state
+
+    def touch_operation(self, step: StepId, operation: OperationKind) -> StepOperation:
+        operation_state = self.touch_step(step).get_operation(operation)
+        if operation_state is None:
+            raise ProtocolError(f"the {operation} of {step} is in the journal, but never started")
+        return operation_state
+
+    def _apply_failure(self, event: AttemptFailed) -> None:
+        operation_state, step = (
+            self.touch_operation(event.step, event.operation),
+            self.touch_step(event.step),
+        )
+        if isinstance(event.failure, DeclaredError):
+            step.declared = event.failure
+            return
+        operation_state.failures += 1
+        operation_state.counted_failures += event.counts
+        if event.operation is OperationKind.STEP:
+            step.failure, step.in_doubt = event.failure, True
+
+    def _apply_end(self, event: StepEnded) -> None:
+        step = self.touch_step(event.step)
+        step.has_ended, step.outcome = True, event.outcome
+        self.open.pop(step.id, None)
+        if isinstance(event.outcome, StepResult):
+            step.ended_at, step.result = self._position, event.outcome.value
+            self._succeeded.append(step)
+        else:
+            self._mark_undone(step)
+        if step is self.pivot:
+            self.dirty = dict(self.steps)  # different rules apply after the pivot
+            if step.undone:
+                self.pivot = None
+
+    def _mark_undone(self, step: StepState) -> None:
+        step.undone = True
+        self._not_undone.pop(step.id, None)
+        if self.children.release(step.id):
+            self.dirty = dict(self.steps)
+
+    def _mark_undone_if_no_compensation(self, step: StepState) -> None:
+        """Mark an ended step without a compensation as undone, once its children have ended."""
+        has_work = step.started.kind.compensatable or step.id in self.children.attached
+        if step.has_ended and not has_work:
+            self._mark_undone(step)
+
+    def _apply_child(self, record: ChildRecord, *, durable: bool) -> None:
+        step = self.touch_step(record.step)
+        self.children.apply(record, is_written=durable)
+        if self.cause is not None and isinstance(record, ChildEnded):
+            self._mark_undone_if_no_compensation(step)
+            if not self.children.attached:
+                self.dirty = dict(self.steps)  # their compensations have waited for this
+
+    def _skip(self, event: CompensationSkipped) -> None:
+        step = self.steps.get(event.step)
+        if step is not None and not step.undone and (self.cause is not None or step.compensation):
+            self._mark_undone(self.touch_step(event.step))
+            self.skipped.append(event)
+
+    def _resume(self) -> None:
+        self.parked = ""
+        self.dirty = dict(self.steps)
+        for step in self.steps.values():
+            step.is_parked = False
+            if step.compensation is not None:
+                step.compensation.failures = step.compensation.counted_failures = 0
+
+
+_ENDS_IDLE = (StepStarted, StepEnded, TimerFired, EventReceived, SagaCompensating, SagaFinished)
+"""The events that invalidate the last `SagaIdle`."""
+
+
+def _start_position(step: StepState) -> int:
+    return step.position

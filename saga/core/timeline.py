@@ -1,0 +1,316 @@
+"""A read-only view of a saga's journal for operators.
+
+It needs neither the saga function nor the classes of its values, which are shown as the recorded
+JSON. There is no clock or I/O. The structs are part of the HTTP API, including their class names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.values.stored import SECRET, to_plain
+
+from ..serialization.exceptions import format_declared_error
+from ..serialization.masking import mask_by_schema
+from .model import (
+    AttemptFailed,
+    CancelRequested,
+    CompensationCause,
+    CompensationEnded,
+    CompensationSkipped,
+    CompensationStarted,
+    DeclaredError,
+    EventAwaited,
+    EventReceived,
+    EventRejected,
+    EventSent,
+    EventValidated,
+    JournalEntry,
+    JournalEvent,
+    OperationKind,
+    OwnerChanged,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+    SentEventId,
+    StepAbandoned,
+    StepEnded,
+    StepFailure,
+    StepOutcome,
+    StepResult,
+    StepStarted,
+)
+from .state import SagaJournalState
+
+ENCODED_NOTICE = "payloads are encoded: set payload_codec to see them"
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """A failed attempt, with the time at which it was recorded."""
+
+    at_ms: int
+    error: str
+
+
+class Work(msgspec.Struct):
+    """A step's forward action or its compensation.
+
+    The `state` of a step is running, succeeded, refused (a declared error), failed or given up.
+    That of a compensation is running, parked, compensated, not needed or skipped.
+    """
+
+    began_ms: int
+    state: str = "running"
+    ended_ms: int | None = None
+    failures: list[Failure] = msgspec.field(default_factory=list)
+
+
+class StepLine(Work, kw_only=True):
+    """One call of a step. `arguments` and `result` are as they were recorded."""
+
+    step: str
+    name: str
+    arguments: Any
+    result: Any = None
+    error: str = ""
+    compensation: Work | None = None
+
+
+class Said(msgspec.Struct, frozen=True):
+    """An operator's action on a saga."""
+
+    at_ms: int
+    by: str
+    what: str
+    reason: str
+
+
+class EventLine(msgspec.Struct):
+    """An event that was sent to the saga, with its sender and its delivery state.
+
+    `state` is waiting (not yet requested by the saga function), received, or set aside (its value
+    was invalid).
+    """
+
+    at_ms: int
+    name: str
+    key: str
+    value: Any
+    by: str = ""
+    state: str = "waiting"
+    error: str = ""
+
+
+class Timeline(msgspec.Struct):
+    """The history and current state of a saga.
+
+    `cause` is the reason for compensation and `parked` the reason why an operator is needed; either
+    may be empty. `progress` is the latest value that the saga function published. While no step
+    runs, `awaits` lists the events that it waits for and `until_ms` is the time of its next timer.
+    """
+
+    state: SagaState = SagaState.RUNNING
+    steps: list[StepLine] = msgspec.field(default_factory=list)
+    said: list[Said] = msgspec.field(default_factory=list)
+    owner: str = ""
+    owners: int = 0
+    ended_ms: int | None = None
+    result: Any = None
+    cause: str = ""
+    parked: str = ""
+    events: list[EventLine] = msgspec.field(default_factory=list)
+    progress: Any = None
+    awaits: list[str] = msgspec.field(default_factory=list)
+    until_ms: int | None = None
+    awaited_children: list[str] = msgspec.field(default_factory=list)
+    """The child sagas that must end before the compensations begin."""
+    encoded: bool = False
+    """True if the payload codec is missing here, so that only state and owner are known."""
+
+    def doing(self) -> list[str]:
+        """Describe the running operations, their failure counts and what the saga waits for."""
+        activities = [ENCODED_NOTICE] if self.encoded else []
+        for step in self.steps:
+            for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
+                if work is not None and work.ended_ms is None:
+                    failures = len(work.failures)
+                    activities.append(f"{label}, failed {failures} times" if failures else label)
+        activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
+        until = "" if self.until_ms is None else f" until {_format_time(self.until_ms)}"
+        if self.awaits:
+            activities.append(f"waits for event {' or '.join(self.awaits)}{until}")
+        elif until:
+            activities.append(f"sleeps{until}")
+        return activities
+
+
+def _format_time(at_ms: int) -> str:
+    try:
+        return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (OverflowError, ValueError):  # centuries from now
+        return "the end of time"
+
+
+def read_timeline(entries: Iterable[JournalEntry]) -> Timeline:
+    """Build the timeline of a whole journal. Raises `ProtocolError` if it is inconsistent."""
+    builder = _TimelineBuilder()
+    for entry in entries:
+        for event in entry.events:
+            builder.apply(event, entry.clock_ms)
+    return builder.build()
+
+
+class _TimelineBuilder:
+    """Builds a `Timeline` from journal events."""
+
+    def __init__(self) -> None:
+        self.state = SagaJournalState()
+        self.timeline = Timeline()
+        self._steps: dict[str, StepLine] = {}
+        self._events: dict[SentEventId, EventLine] = {}
+        self._schemas: dict[str, set[bytes]] = {}
+
+    def apply(self, event: JournalEvent, clock_ms: int) -> None:
+        self.state.apply(event, durable=True)
+        match event:
+            case StepStarted(step, name, arguments):
+                self._steps[step] = StepLine(
+                    clock_ms, step=step, name=name, arguments=_decode_for_display(arguments)
+                )
+            case AttemptFailed(step, operation, failure):
+                self._get_operation(step, operation).failures.append(
+                    Failure(clock_ms, _format_failure(failure))
+                )
+            case StepEnded(step, outcome, ended_ms):
+                self._end_step(step, outcome, ended_ms)
+            case CompensationStarted(step, result, outcome=outcome):
+                happened = StepAbandoned() if result is None else StepResult(result)
+                self._end_step(step, outcome or happened, clock_ms)
+                self._steps[step].compensation = Work(clock_ms)
+            case CompensationEnded(step, needed):
+                self._end_step(step, StepAbandoned(), clock_ms)
+                compensation = self._get_compensation(step, clock_ms)
+                compensation.state, compensation.ended_ms = (
+                    "compensated" if needed else "not needed",
+                    clock_ms,
+                )
+            case OwnerChanged(member):
+                self.timeline.owner, self.timeline.owners = (
+                    member,
+                    self.timeline.owners + bool(member),
+                )
+            case SagaFinished():
+                self._finish(event, clock_ms)
+            case SagaCompensating(cause):
+                self.timeline.cause = _format_cause(cause)
+            case SagaParked(reason, str()):
+                self.timeline.parked = reason
+            case _:
+                self._apply_external(event, clock_ms)
+
+    def _apply_external(self, event: JournalEvent, clock_ms: int) -> None:
+        match event:
+            case CancelRequested(by, reason):
+                self.timeline.said.append(Said(clock_ms, by, "cancel", reason))
+            case SagaResumed(by, reason):
+                self.timeline.said.append(Said(clock_ms, by, "resume", reason))
+            case CompensationSkipped(step, by, reason):
+                self.timeline.said.append(Said(clock_ms, by, f"skip {step}", reason))
+                compensation = self._get_compensation(step, clock_ms)
+                compensation.state, compensation.ended_ms = "skipped", clock_ms
+            case EventSent(name, key, value, by):
+                line = EventLine(clock_ms, name, key, _decode_for_display(value), by)
+                self._events.setdefault(event.id, line)
+            case EventAwaited(_, name, schema):
+                self._schemas.setdefault(name, set()).add(schema)
+            case EventValidated(sent, value) if SECRET.encode() in value:
+                self._events[sent].value = _decode_for_display(
+                    value
+                )  # only this form marks the secrets
+            case EventReceived(_, sent):
+                self._events[sent].state = "received"
+            case EventRejected(sent, reason):
+                self._events[sent].state, self._events[sent].error = "set aside", reason
+
+    def build(self) -> Timeline:
+        timeline, state = self.timeline, self.state
+        timeline.state, timeline.steps = state.state, list(self._steps.values())
+        parked = [
+            candidate
+            for candidate in state.steps.values()
+            if candidate.is_parked and not candidate.undone
+        ]
+        for step in parked:
+            compensation = self._steps[step.id].compensation
+            if compensation is not None:
+                compensation.state = "parked"
+        timeline.parked = "" if state.done else state.parked or (timeline.parked if parked else "")
+        if state.done is None:
+            timeline.parked = timeline.parked or "; ".join(state.children.blocked.values())
+        if state.done is None and state.cause is not None:
+            attached = state.children.attached.values()
+            timeline.awaited_children = [saga for links in attached for saga in links]
+        timeline.events = list(self._events.values())
+        for event in timeline.events:
+            for schema in self._schemas.get(event.name, ()):
+                event.value = mask_by_schema(event.value, schema)
+        timeline.progress = None if state.progress is None else _decode_for_display(state.progress)
+        if state.idle is not None and not timeline.parked:
+            timeline.awaits, timeline.until_ms = list(state.idle.events), state.idle.until_ms
+        return timeline
+
+    def _end_step(self, step: str, outcome: StepOutcome, ended_ms: int) -> None:
+        """Set a step's final state, unless it already has one."""
+        line = self._steps[step]
+        if line.ended_ms is not None:
+            return
+        line.ended_ms = ended_ms
+        match outcome:
+            case StepResult(value):
+                line.state, line.result = "succeeded", _decode_for_display(value)
+            case StepAbandoned():
+                line.state = "given up"
+            case DeclaredError():
+                line.state, line.error = "refused", _format_failure(outcome)
+            case StepFailure():
+                line.state, line.error = "failed", _format_failure(outcome)
+
+    def _get_operation(self, step: str, operation: OperationKind) -> Work:
+        line = self._steps[step]
+        return line if operation is OperationKind.STEP else line.compensation or line
+
+    def _get_compensation(self, step: str, clock_ms: int) -> Work:
+        """Return the step's compensation, creating it if it never had to start."""
+        line = self._steps[step]
+        line.compensation = line.compensation or Work(clock_ms)
+        return line.compensation
+
+    def _finish(self, done: SagaFinished, clock_ms: int) -> None:
+        self.timeline.ended_ms = clock_ms
+        if done.state is SagaState.COMPLETED:
+            self.timeline.result = _decode_for_display(done.result)
+
+
+def _decode_for_display(data: bytes) -> Any:
+    try:
+        return to_plain(data)
+    except ValueError:  # only displayed, so an unreadable value is not an error
+        return repr(data)
+
+
+def _format_failure(failure: StepFailure | DeclaredError) -> str:
+    if isinstance(failure, DeclaredError):
+        return format_declared_error(failure.value)
+    return f"{failure.error}: {failure.message}" if failure.message else failure.error
+
+
+def _format_cause(cause: CompensationCause) -> str:
+    if cause.error:
+        return _format_failure(StepFailure(cause.error, cause.message))
+    return format_declared_error(cause.value)

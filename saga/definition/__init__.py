@@ -1,0 +1,1 @@
+"""Decorators and signatures of steps, compensations and saga functions."""

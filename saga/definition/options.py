@@ -1,0 +1,121 @@
+"""Step options, their limits and their validation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.participant import Participant
+
+from ..core.model import StepMode, StepPolicy
+
+MAX_ATTEMPTS = 1000
+NETWORK_ATTEMPTS = 8
+"""Attempts on network errors for a step without `attempts`; they take about a minute."""
+DEFAULT_BACKOFF = 0.5
+MAX_STEP_SECONDS = 24 * 3600.0
+MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0
+MAX_EVENT_NAME_CHARACTERS = 200
+
+
+class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `@sagas.step`, which documents them."""
+
+    errors: tuple[type[Exception], ...] = ()
+    pivot: bool = False
+    retriable: bool = False
+    harmless: bool = False
+    transactional: bool = False
+    barrier: Participant | None = None
+    attempts: int | None = None
+    backoff: float = DEFAULT_BACKOFF
+    timeout: float | None = None
+    compensation_attempts: int | None = None
+
+    def validate(self, step: str) -> StepOptions:
+        """Return self, or raise `ConfigurationError` naming the step, the option and the fix."""
+
+        def refuse(reason: str) -> None:
+            raise ConfigurationError(f"{step}: {reason}")
+
+        for name in ("pivot", "retriable", "harmless", "transactional"):
+            flag = getattr(self, name)
+            if not isinstance(flag, bool):
+                refuse(f"{name} is {flag!r}: give True or False")
+        errors: object = self.errors
+        if not isinstance(errors, tuple | list):
+            refuse(f"errors is {errors!r}: give a tuple of exception classes")
+        if self.retriable and self.errors:
+            refuse("a retriable step is retried until it succeeds: no errors= can end it")
+        if self.pivot and self.retriable:
+            refuse(
+                "a step is a pivot or retriable: steps that can only succeed come after the pivot"
+            )
+        if self.pivot and self.harmless:
+            refuse("a harmless step is no point of no return: leave out pivot or harmless")
+        if self.transactional and self.barrier is not None:
+            refuse("transactional commits with the step's record, so it needs no barrier")
+        if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):
+            refuse(f"barrier is {self.barrier!r}: give the participant whose database it is")
+        if self._retries_indefinitely and self.attempts is not None:
+            kind = "retriable step" if self.retriable else "plain pivot"
+            refuse(f"a {kind} is repeated until its outcome is known: leave out attempts")
+        for name in ("attempts", "compensation_attempts"):
+            number = getattr(self, name)
+            if number is not None and not (type(number) is int and 1 <= number <= MAX_ATTEMPTS):
+                refuse(f"{name} is {number!r}: give 1 to {MAX_ATTEMPTS}")
+        for name in ("backoff", "timeout"):
+            seconds = getattr(self, name)
+            if seconds is not None and not is_duration(seconds, MAX_STEP_SECONDS):
+                refuse(
+                    f"{name} is {seconds!r}: give seconds above 0 and up to {MAX_STEP_SECONDS:g}"
+                )
+        return self
+
+    def with_defaults(self, defaults: StepOptions, specified: Collection[str]) -> StepOptions:
+        """Return these options with the applicable defaults for those that were not specified."""
+        names = {"attempts", "backoff", "timeout", "compensation_attempts"} - set(specified)
+        if self._retries_indefinitely:
+            names.discard("attempts")
+        return msgspec.structs.replace(self, **{name: getattr(defaults, name) for name in names})
+
+    @property
+    def _retries_indefinitely(self) -> bool:
+        return self.retriable or (self.pivot and self._mode is StepMode.PLAIN)
+
+    @property
+    def _mode(self) -> StepMode:
+        if self.transactional:
+            return StepMode.TRANSACTIONAL
+        return StepMode.PLAIN if self.barrier is None else StepMode.BARRIER
+
+    def to_policy(self, *, compensatable: bool) -> StepPolicy:
+        """Return the options that the journal and the state machine need."""
+        return StepPolicy(
+            mode=self._mode,
+            compensatable=compensatable,
+            pivot=self.pivot,
+            retriable=self.retriable,
+            harmless=self.harmless,
+            attempts=0 if self._retries_indefinitely else self.attempts or 1,
+            compensation_attempts=self.compensation_attempts or 0,
+            resource="" if self.barrier is None else self.barrier.name,
+        )
+
+
+def is_duration(seconds: object, maximum: float) -> bool:
+    """Return whether `seconds` is a number above 0 and at most `maximum`."""
+    return type(seconds) in (int, float) and 0 < seconds <= maximum  # type: ignore[operator]
+
+
+def check_event_name(name: object) -> None:
+    """Raise `ConfigurationError` unless `name` is a valid event name."""
+    if not isinstance(name, str) or not name.strip() or not name.isprintable():
+        raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
+    if len(name) > MAX_EVENT_NAME_CHARACTERS:
+        raise ConfigurationError(
+            f"event name {name:.80}… has {len(name)} characters: use at most "
+            f"{MAX_EVENT_NAME_CHARACTERS}"
+        )

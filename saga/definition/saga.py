@@ -1,0 +1,198 @@
+"""The wrapper that `@sagas.saga` returns. Calling it runs a saga and waits for the result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.runtime import asyncio_compat
+from syncpoint.coordinator.transaction.context import active_transaction
+
+from ..handles import Handle
+from ..replay.runner import FunctionRunner
+from ..replay.static_check import check_deterministic
+from .options import MAX_SAGA_SECONDS, is_duration
+from .signature import InstanceRegistry, RecordedFunction
+
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R", covariant=True)
+"""The return type of a call: the result, or a coroutine of it for an async function."""
+H = TypeVar("H", covariant=True)
+"""The return type of `start`: a handle, or a coroutine of it for an async function."""
+U = TypeVar("U")
+
+
+class SagaRunner(Protocol):
+    """The part of `Sagas` that a saga function needs to start sagas."""
+
+    async def start(
+        self,
+        saga: SagaFunction[..., Any, Any],
+        saga_id: str | None,
+        arguments: bytes,
+        digest: str,
+        *,
+        detached: bool = False,
+    ) -> Handle[Any]:
+        """Start a saga, or find the existing one with this id. None generates an id."""
+
+    def wait(self, coroutine: Coroutine[Any, Any, U]) -> U:
+        """Run a coroutine on the coordinator's event loop, from a thread without one."""
+
+    def blocking(self, handle: Handle[Any]) -> Any:
+        """Wrap a handle for use in a thread without an event loop."""
+
+
+class SagaInvocation(Generic[P, R, H]):
+    """A saga function bound to a saga id. Starting it again returns the existing saga."""
+
+    def __init__(
+        self,
+        saga: SagaFunction[P, R, H],
+        saga_id: str | None,
+        runner: SagaRunner,
+        *,
+        detached: bool = False,
+    ) -> None:
+        self._saga = saga
+        self._id = saga_id
+        self._runner = runner
+        self._detached = detached
+
+    def detached(self) -> SagaInvocation[P, R, H]:
+        """Return the same call as a detached child; see `SagaFunction.detached`."""
+        return SagaInvocation(self._saga, self._id, self._runner, detached=True)
+
+    def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
+        """Return the same call under this id; see `SagaFunction.with_id`."""
+        invocation = self._saga.with_id(saga_id)
+        return invocation.detached() if self._detached else invocation
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
+        start = self._bind_start(args, kwargs)
+
+        async def result() -> Any:
+            if active_transaction() is not None:
+                raise TransactionError(
+                    f"{self._saga.display_name} would begin when this transaction has "
+                    "committed: use "
+                    f"{self._saga.name}.start() here, and wait for its result outside"
+                )
+            return await (await start()).result()
+
+        return result() if self._saga.is_coroutine else self._runner.wait(result())  # type: ignore
+
+    def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Start the saga without waiting for it to end.
+
+        Returns:
+            The saga's handle.
+
+        Raises:
+            TransactionError: A saga with this id exists with different arguments.
+        """
+        start = self._bind_start(args, kwargs)
+        if self._saga.is_coroutine:
+            return start()  # type: ignore[return-value]
+        handle: H = self._runner.blocking(self._runner.wait(start()))
+        return handle
+
+    def _bind_start(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
+        """Encode the arguments and return a function that starts the saga."""
+        if isinstance(asyncio_compat.running_loop(), FunctionRunner):
+            raise ConfigurationError(
+                f"{self._saga.display_name} was called by another saga function: start it "
+                "in a step, with "
+                f"an id: {self._saga.name}.with_id(sagas.idempotency_key())"
+            )
+        self._saga.check_not_replaced()
+        arguments = self._saga.parameters.encode(args, kwargs)
+        return partial(
+            self._runner.start, self._saga, self._id, *arguments, detached=self._detached
+        )
+
+
+class SagaFunction(RecordedFunction, Generic[P, R, H]):
+    """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
+
+    KIND = "saga"
+
+    def __init__(
+        self,
+        function: Any,
+        instances: InstanceRegistry,
+        runner: SagaRunner,
+        name: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Raise `ConfigurationError` if the function or the timeout is invalid."""
+        super().__init__(function, instances, name)
+        if timeout is not None and not is_duration(timeout, MAX_SAGA_SECONDS):
+            raise ConfigurationError(
+                f"{self.display_name}: timeout is {timeout!r}: give seconds above 0 and up to "
+                f"{MAX_SAGA_SECONDS:.0f}, or leave it out"
+            )
+        self.timeout = timeout
+        check_deterministic(self.function, self.display_name)
+        self._runner = runner
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the saga under a generated id and wait for its result."""
+        return SagaInvocation(self, None, self._runner)(*args, **kwargs)
+
+    def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Start the saga under a generated id, without waiting for it to end.
+
+        Args:
+            *args: The saga function's positional arguments.
+            **kwargs: The saga function's keyword arguments.
+
+        Returns:
+            The saga's handle.
+        """
+        return SagaInvocation(self, None, self._runner).start(*args, **kwargs)
+
+    def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
+        """Bind the saga function to an id, under which the saga runs only once.
+
+        Repeating the call with the same arguments returns the existing saga. The id stays reserved
+        for `saga_id_retention` after the saga ends, a year by default.
+
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            The bound function, to call or to `start()`.
+
+        Raises:
+            ConfigurationError: `saga_id` is None.
+        """
+        if saga_id is None:
+            raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")
+        return SagaInvocation(self, saga_id, self._runner)
+
+    def detached(self) -> SagaInvocation[P, R, H]:
+        """Start this saga from a step as a child that its parent never cancels or waits for.
+
+        Outside a step this has no effect.
+
+        Returns:
+            The saga function, to call, `start()` or give an id with `with_id()`.
+        """
+        return SagaInvocation(self, None, self._runner, detached=True)
+
+    @overload
+    def __get__(self, instance: None, owner: Any = None) -> Self: ...
+
+    @overload
+    def __get__(
+        self: SagaFunction[Concatenate[Any, Q], R, H], instance: object, owner: Any = None
+    ) -> SagaFunction[Q, R, H]: ...
+
+    def __get__(self, instance: Any, owner: Any = None) -> Any:
+        self._check_instance(instance)
+        return self

@@ -1,0 +1,218 @@
+"""Introspection of the application's steps, compensations and saga functions.
+
+Annotations are resolved at definition time. Forward references are resolved, and their errors
+reported, when they are first needed.
+
+The instances whose methods are steps and sagas: one per class in each process.
+
+`self` is not recorded. The process that continues a saga uses its own registered instance, so a
+call through any other instance would run on a different object after a crash.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, get_type_hints
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.transaction.decorator import (
+    ensure_decoratable,
+    is_coroutine_function,
+)
+from syncpoint.coordinator.transaction.results import get_definition_locals
+
+from ..serialization.values import ArgumentsCodec, RecordedValueCodec
+
+
+class InstanceRegistry:
+    """Maps each class, including base classes, to its registered instance."""
+
+    def __init__(self) -> None:
+        self._by_class: dict[type, object] = {}
+
+    def register(self, instance: object) -> None:
+        """Use this instance for its class and all its base classes."""
+        for cls in type(instance).__mro__[:-1]:
+            self._by_class[cls] = instance
+
+    def get(self, cls: type, method_name: str) -> object:
+        """Return the instance for a method of `cls`, or raise `ConfigurationError`."""
+        instance = self._by_class.get(cls)
+        if instance is None:
+            raise ConfigurationError(
+                f"{method_name} is a method, and this process has no {cls.__name__} for it: call "
+                f"sagas.register(...) with the {cls.__name__} where you make it"
+            )
+        return instance
+
+    def check_registered(self, instance: object, cls: type, method_name: str) -> None:
+        """Raise `ConfigurationError` unless `instance` is the one registered for `cls`."""
+        if self.get(cls, method_name) is not instance:
+            raise ConfigurationError(
+                f"{method_name} was called on another {cls.__name__} than the one that was "
+                "given to "
+                "sagas.register(...), which a saga uses after a crash: register this one"
+            )
+
+
+class UserFunction:
+    """An application function with its name, signature and annotations.
+
+    `name` appears in messages and in the journal, and defaults to the function's own name.
+    """
+
+    KIND = "function"
+    """The noun for this kind of function in messages."""
+
+    def __init__(self, function: Any, name: str | None = None) -> None:
+        """Raise `ConfigurationError` for an unsupported callable or missing annotations."""
+        if isinstance(function, classmethod):
+            raise ConfigurationError(
+                f"{function.__func__.__qualname__}() is a classmethod, and its class cannot be "
+                "recorded: make it a staticmethod or a function"
+            )
+        is_static = isinstance(function, staticmethod)
+        self.function: Callable[..., Any] = function.__func__ if is_static else function
+        if isinstance(self.function, UserFunction):
+            wrapper = self.function
+            raise ConfigurationError(
+                f"{wrapper.name}() is a {type(wrapper).KIND} already: decorate another "
+                f"function, or {wrapper.name}.function, which it was made of"
+            )
+        ensure_decoratable(self.function)
+        qualname = getattr(self.function, "__qualname__", type(function).__name__)
+        self.qualified_name = f"{self.function.__module__}.{qualname}"
+        """The module and qualified name of its definition."""
+        default_name = qualname.rpartition("<locals>.")[2]
+        if not isinstance(name, str | None):
+            raise ConfigurationError(f"{default_name}(): name is {name!r}: give text")
+        self.name: str = name or default_name
+        self.display_name = f"{self.name}()"
+        self.is_coroutine = is_coroutine_function(self.function)
+        self.signature = inspect.signature(self.function)
+        self.is_method = (
+            "." in default_name and not is_static and _has_self_parameter(self.signature)
+        )
+        if self.is_method:
+            own_parameters = tuple(self.signature.parameters.values())[1:]
+            self.signature = self.signature.replace(parameters=own_parameters)
+        self._check_annotated()
+        self._namespace = get_definition_locals("syncpoint.saga.")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+    @functools.cached_property
+    def hints(self) -> dict[str, Any]:
+        """The resolved annotations. Raises `NameError` while a forward reference is undefined."""
+        function = inspect.unwrap(self.function)
+        hints = get_type_hints(function, localns=dict(self._namespace), include_extras=True)
+        self._namespace = {}
+        return hints
+
+    def resolve_hints(self) -> dict[str, Any]:
+        """Return the resolved annotations. Raises `ConfigurationError` if that is impossible."""
+        try:
+            return self.hints
+        except NameError as error:
+            raise ConfigurationError(
+                f"an annotation of {self.display_name} cannot be read: {error}. Import "
+                "what it names "
+                "where the function is defined, and not only for type checkers"
+            ) from error
+
+    def _check_annotated(self) -> None:
+        missing = [
+            f"parameter {parameter.name!r}"
+            for parameter in self.signature.parameters.values()
+            if parameter.annotation is parameter.empty
+        ]
+        if self.signature.return_annotation is inspect.Signature.empty:
+            missing.append("its result")
+        if missing:
+            raise ConfigurationError(
+                f"{self.display_name} has no annotation for {', '.join(missing)}: "
+                "arguments and results "
+                "are recorded by their types, so write them (`-> None` if it returns nothing)"
+            )
+
+
+class RecordedFunction(UserFunction):
+    """A function whose arguments and result are recorded in the journal."""
+
+    def __init__(self, function: Any, instances: InstanceRegistry, name: str | None = None) -> None:
+        """Also raise `ConfigurationError` for types that cannot be recorded."""
+        super().__init__(function, name)
+        functools.update_wrapper(self, self.function, updated=())  # type: ignore[arg-type]
+        self.instances = instances
+        """The registered instances of the `Sagas` that defined this function."""
+        self.replaced_by: RecordedFunction | None = None
+        """A later definition with the same name, to which the journal now refers."""
+        self._owner: type = object
+        try:
+            self._codecs: tuple[ArgumentsCodec, RecordedValueCodec] | None = self._create_codecs(
+                self.hints
+            )
+        except NameError:
+            self._codecs = None
+
+    @functools.cached_property
+    def parameters(self) -> ArgumentsCodec:
+        """The codec of the function's arguments."""
+        return self._resolve_codecs()[0]
+
+    @functools.cached_property
+    def result(self) -> RecordedValueCodec:
+        """The codec of the function's result."""
+        return self._resolve_codecs()[1]
+
+    def bind(self, arguments: bytes) -> Callable[[], Any]:
+        """Bind the function to recorded arguments.
+
+        Raises:
+            TransactionError: The arguments no longer match the annotations.
+            ConfigurationError: The function is a method and no instance is registered.
+        """
+        args, kwargs = self.parameters.decode(arguments)
+        return functools.partial(self.function, *self.self_arguments(self), *args, **kwargs)
+
+    def self_arguments(self, function: UserFunction) -> tuple[object, ...]:
+        """Return `(instance,)` if `function` is a method of the same class, otherwise `()`."""
+        return (self.instances.get(self._owner, self.display_name),) if function.is_method else ()
+
+    def check_not_replaced(self) -> None:
+        """Raise `ConfigurationError` if a later function with the same name would run instead."""
+        if self.replaced_by is not None:
+            raise ConfigurationError(
+                f"two functions are named {self.name}: this one, in {self.qualified_name}, "
+                "and a later one, "
+                f"in {self.replaced_by.qualified_name}, which would run in its place. Give "
+                "each a name=... "
+                "of its own"
+            )
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owner = owner
+
+    def _check_instance(self, instance: object) -> None:
+        """Check that a method is accessed through the registered instance."""
+        if instance is not None and self.is_method:
+            self.instances.check_registered(instance, self._owner, self.display_name)
+
+    def _resolve_codecs(self) -> tuple[ArgumentsCodec, RecordedValueCodec]:
+        if self._codecs is None:
+            self._codecs = self._create_codecs(self.resolve_hints())
+        return self._codecs
+
+    def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
+        return (
+            ArgumentsCodec(self.signature, self.display_name, hints),
+            RecordedValueCodec(hints["return"], f"the result of {self.display_name}"),
+        )
+
+
+def _has_self_parameter(signature: inspect.Signature) -> bool:
+    first = next(iter(signature.parameters.values()), None)
+    return first is not None and (first.name == "self" or first.annotation is first.empty)

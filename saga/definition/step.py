@@ -1,0 +1,161 @@
+"""The wrapper that `@sagas.step` returns. The original function is its `function` attribute.
+
+Everything that can be checked at definition time is checked then; the rest when the coordinator
+opens or the step is first called.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.runtime import asyncio_compat
+
+from ..core.model import StepMode
+from ..replay.runner import FunctionRunner
+from ..serialization.exceptions import DeclaredErrorCodec
+from .compensation import CompensationFunction, Unknown
+from .options import StepOptions
+from .signature import InstanceRegistry, RecordedFunction
+
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R", covariant=True)
+"""The return type of a call: the result, or a coroutine of it for an async function."""
+C = TypeVar("C", contravariant=True)
+"""The type of the compensation's first parameter."""
+S = TypeVar("S")
+U = TypeVar("U")
+
+
+class StepFunction(RecordedFunction, Generic[P, R, C]):
+    """A saga step. Calling it in a saga function issues a command, which the engine executes."""
+
+    KIND = "step"
+
+    def __init__(
+        self,
+        function: Any,
+        options: StepOptions,
+        objects: InstanceRegistry,
+        name: str | None = None,
+    ) -> None:
+        """Raise `ConfigurationError` if the function or the options are invalid."""
+        super().__init__(function, objects, name)
+        self.options = options.validate(self.display_name)
+        self.errors = DeclaredErrorCodec(options.errors, self.display_name)
+        self.policy = options.to_policy(compensatable=False)
+        self.compensator: CompensationFunction | None = None
+        self._is_checked = False
+
+    # Used by saga functions.
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        run = asyncio_compat.running_loop()
+        if not isinstance(run, FunctionRunner):
+            raise TransactionError(
+                f"{self.display_name} is a step, and no saga is running here: call it in a "
+                "function with "
+                f"@sagas.saga. The function itself is {self.name}.function"
+            )
+        self.check_not_replaced()
+        self.check()
+        pending = run.call_step(self, *self.parameters.encode(args, kwargs))
+        coroutine = run.issued_calls.track_as(self.name, pending)
+        result: Any = coroutine if run.thread is None else run.thread.wait(coroutine)
+        return result  # type: ignore[no-any-return]
+
+    @overload
+    def __get__(self, instance: None, owner: Any = None) -> Self: ...
+
+    @overload
+    def __get__(
+        self: StepFunction[Concatenate[Any, Q], R, C], instance: object, owner: Any = None
+    ) -> StepFunction[Q, R, C]: ...
+
+    def __get__(self, instance: Any, owner: Any = None) -> Any:
+        self._check_instance(instance)
+        return self
+
+    # Used at definition time.
+
+    @overload
+    def compensation(
+        self, function: Callable[Concatenate[C, P], U], /
+    ) -> Callable[Concatenate[C, P], U]: ...
+
+    @overload
+    def compensation(
+        self: StepFunction[Concatenate[S, Q], R, C], function: Callable[Concatenate[S, C, Q], U], /
+    ) -> Callable[Concatenate[S, C, Q], U]: ...
+
+    def compensation(self, function: Any, /) -> Any:
+        """Register the function that undoes this step, as in `@reserve.compensation`.
+
+        Args:
+            function: Takes the step's result, followed by the step's arguments. For a plain step
+                the result is `Unknown` if the step may or may not have taken effect. It is retried
+                until it returns.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            ConfigurationError: The parameters do not match, or the step cannot have this
+                compensation.
+        """
+        if self.compensator is not None:
+            raise ConfigurationError(
+                f"{self.display_name} has two compensations, "
+                f"{self.compensator.display_name} and another: keep one"
+            )
+        if self.policy.pivot or self.policy.harmless:
+            role = "the pivot, after which nothing is undone" if self.policy.pivot else "harmless"
+            raise ConfigurationError(f"{self.display_name} is {role}: it has no compensation")
+        receives_unknown = self.policy.mode is StepMode.PLAIN
+        self.compensator = CompensationFunction(function, self, receives_unknown=receives_unknown)
+        self.policy = self.options.to_policy(compensatable=True)
+        return function
+
+    def check(self) -> None:
+        """Raise `ConfigurationError` for a missing compensation or an invalid annotation."""
+        if self._is_checked:
+            return
+        if self.compensator is not None:
+            self.compensator.check()
+        elif not (self.policy.pivot or self.policy.retriable or self.policy.harmless):
+            raise ConfigurationError(
+                f"{self.display_name} has no compensation, so it could not be undone when "
+                "a later step "
+                f"fails: write one with @{self.name}.compensation, or say that it is "
+                "harmless=True, retriable=True (after the pivot) or pivot=True itself"
+            )
+        self.resolve_hints()
+        self._is_checked = True
+
+    # Used by the engine.
+
+    def bind_compensation(self, result: bytes | None, arguments: bytes) -> Callable[[], Any]:
+        """Bind the compensation to recorded values. `result` is None if the step's effect is
+        unknown.
+
+        Raises:
+            ConfigurationError: The step no longer has a compensation, or its instance is not
+                registered.
+            TransactionError: The values no longer match the annotations.
+        """
+        if self.compensator is None:
+            raise ConfigurationError(
+                f"{self.display_name} has no compensation any more: write it again"
+            )
+        args, kwargs = self.parameters.decode(arguments)
+        first = Unknown() if result is None else self.result.decode(result)
+        return partial(
+            self.compensator.function,
+            *self.self_arguments(self.compensator),
+            first,
+            *args,
+            **kwargs,
+        )

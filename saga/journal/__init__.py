@@ -1,0 +1,1 @@
+"""Encoding, reading, exporting and purging of saga journals."""

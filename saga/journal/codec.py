@@ -1,0 +1,193 @@
+"""Binary encoding of journal entries and of saga start records.
+
+Both consist of a format version byte, a checksum and a MessagePack array. The checksum covers the
+content and its location in the log; without it, a flipped bit could compensate a step that never
+ran.
+
+A later version may append fields to any event, and decoding ignores them. An unknown required event
+is an error, because the saga cannot be continued without understanding it. Optional events are
+stored after the required ones, each with its position: releases before 0.2.0 skip all of them, and
+later ones skip those that they do not know. Every encoding or decoding failure raises `ValueError`.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Any, TypeVar, get_args
+
+import msgspec
+
+from syncpoint.coordinator.errors import PayloadCodecError
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
+from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
+from syncpoint.coordinator.values.stored import EXACT
+
+from ..core.model import (
+    ContextValue,
+    JournalEntry,
+    JournalEvent,
+    OptionalEvent,
+    ParentLink,
+    RequiredEvent,
+    WriterToken,
+)
+from ..core.service import ServiceIdentity
+
+FORMAT_VERSION = 1
+EXTENDED_START_VERSION = 2
+"""The format of a start record with fields that must not be ignored; 0.2.0 refuses it."""
+EXACT_VALUES_VERSION = 2
+"""The format of an entry with a value that 0.2.0 would misread; it refuses the entry."""
+
+_T = TypeVar("_T")
+_CHECKSUM_BYTES = 4
+
+
+class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
+    """The body of a saga's start record.
+
+    Attributes:
+        arguments: The encoded arguments of the saga function.
+        digest: The digest of those arguments.
+        service: The service that owns the saga.
+        state: The final state, set once the journal has been purged.
+        context: The declared context variables by name.
+    """
+
+    arguments: bytes
+    digest: str
+    service: ServiceIdentity | None = None
+    state: str = ""
+    context: dict[str, ContextValue] = {}
+    parent: ParentLink | None = None
+    """The step that started this saga, if it is a child."""
+
+
+class _StoredEntry(msgspec.Struct, array_like=True, frozen=True):
+    token: bytes
+    clock_ms: int
+    required: tuple[RequiredEvent, ...]
+
+
+class _StoredEntryWithOptionalEvents(_StoredEntry, array_like=True, frozen=True):
+    actions: Any = ()
+    """Used only in the journals of long running actions (LRAs)."""
+    optional: tuple[tuple[int, msgspec.Raw], ...] = ()
+
+
+_OPTIONAL_EVENTS = get_args(OptionalEvent)
+_encoder = msgspec.msgpack.Encoder()
+_optional_event_decoder = msgspec.msgpack.Decoder(OptionalEvent)
+_entry_decoder = msgspec.msgpack.Decoder(_StoredEntryWithOptionalEvents)
+_start_decoder = msgspec.msgpack.Decoder(SagaStartRecord)
+
+
+def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
+    """Encode entry `number` of a run. Raises `ValueError` if it exceeds the size limit."""
+    location = f"entry {number} of saga run {run}"
+    token, events = bytes.fromhex(entry.token), entry.events
+    required: tuple[Any, ...] = events
+    optional = tuple(
+        (position, msgspec.Raw(_encoder.encode(event)))
+        for position, event in enumerate(events)
+        if isinstance(event, _OPTIONAL_EVENTS)
+    )
+    version = EXACT_VALUES_VERSION if _holds_exact_value(events) else FORMAT_VERSION
+    if not optional:
+        return frame(_StoredEntry(token, entry.clock_ms, required), location, version)
+    required = tuple(event for event in events if not isinstance(event, _OPTIONAL_EVENTS))
+    return frame(
+        _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional),
+        location,
+        version,
+    )
+
+
+def _holds_exact_value(parts: tuple[object, ...]) -> bool:
+    return any(
+        part.startswith(EXACT)
+        if isinstance(part, bytes)
+        else isinstance(part, msgspec.Struct) and _holds_exact_value(msgspec.structs.astuple(part))
+        for part in parts
+    )
+
+
+def decode_entry(data: bytes, *, run: str, number: int) -> JournalEntry:
+    """Decode entry `number` of a run. Raises `ValueError` if it is damaged or too new."""
+    stored = unframe(
+        data, _entry_decoder, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION
+    )
+    events = _merge_events(stored.required, stored.optional) if stored.optional else stored.required
+    return JournalEntry(WriterToken(stored.token.hex()), stored.clock_ms, events)
+
+
+def _merge_events(
+    required: Sequence[RequiredEvent], optional: Sequence[tuple[int, msgspec.Raw]]
+) -> tuple[JournalEvent, ...]:
+    """Merge required and optional events in order, skipping unknown optional ones."""
+    events: list[JournalEvent] = list(required)
+    skipped = 0
+    for position, raw_event in optional:
+        try:
+            events.insert(position - skipped, _optional_event_decoder.decode(raw_event))
+        except msgspec.ValidationError:
+            skipped += 1
+    return tuple(events)
+
+
+def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
+    """Encode the body of a run's start record. Raises `ValueError` if it is too large."""
+    is_extended = body.context or body.arguments.startswith(EXACT)
+    version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
+    return frame(body, f"the start of saga run {run}", version)
+
+
+def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
+    """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
+    return unframe(data, _start_decoder, f"the start of saga run {run}", EXTENDED_START_VERSION)
+
+
+def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -> bytes:
+    """Encode a value with its version and checksum.
+
+    `location` names the value in messages and is part of the checksum, so its text must never
+    change.
+    """
+    body = _encoder.encode(value)
+    data = bytes([version]) + _checksum(body, location) + body
+    if len(data) > MAX_ENTRY_BYTES:
+        raise ValueError(
+            f"{location} has {len(data)} bytes, more than the log's limit of "
+            f"{MAX_ENTRY_BYTES}: pass "
+            "and return ids instead of the data"
+        )
+    return data
+
+
+def unframe(
+    data: bytes, decoder: msgspec.msgpack.Decoder[_T], location: str, newest: int = FORMAT_VERSION
+) -> _T:
+    """Verify and decode the output of `frame`. Raises `ValueError` if it is damaged or too new."""
+    if is_encoded(data):
+        raise PayloadCodecError(f"{location} {NOT_DECODED}")
+    if not data or not FORMAT_VERSION <= data[0] <= newest:
+        actual = f"format {data[0]}" if data else "no bytes"
+        raise ValueError(
+            f"{location} has {actual}, and this version of Syncpoint reads format {newest}: it "
+            "is damaged, or a newer version wrote it"
+        )
+    body = memoryview(data)[1 + _CHECKSUM_BYTES :]
+    if data[1 : 1 + _CHECKSUM_BYTES] != _checksum(body, location):
+        raise ValueError(f"{location} is damaged: its checksum is wrong")
+    try:
+        return decoder.decode(body)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise ValueError(
+            f"{location} cannot be read here ({error}): a newer version of Syncpoint wrote it, so "
+            "let a process of that version continue the saga"
+        ) from error
+
+
+def _checksum(body: bytes | memoryview, location: str) -> bytes:
+    return zlib.crc32(body, zlib.crc32(location.encode())).to_bytes(_CHECKSUM_BYTES, "big")

@@ -1,0 +1,158 @@
+"""Stored form of journal entries and start records under a payload codec.
+
+The whole entry is encoded, so a new kind of event cannot leak. An outline without user data stays
+readable for processes that lack the key: they display the state and purge ended sagas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
+
+from ..core.model import (
+    CompensationSkipped,
+    OwnerChanged,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    SagaResumed,
+    SagaState,
+)
+from ..replay.context_variables import without_values
+from . import codec
+
+
+class JournalOutline(msgspec.Struct, array_like=True):
+    """The readable part of an entry or a journal. None means that a field did not change."""
+
+    owner: str | None = None
+    state: SagaState | None = None
+    is_parked: bool | None = None
+    ended_ms: int | None = None
+
+
+class _EntryEnvelope(msgspec.Struct, array_like=True, frozen=True):
+    outline: JournalOutline
+    entry: bytes
+
+
+class _StartEnvelope(msgspec.Struct, array_like=True, frozen=True):
+    """`outline` has only service and state. `digests` replaces `body` once the saga is purged."""
+
+    outline: codec.SagaStartRecord
+    digests: bytes
+    body: bytes = b""
+
+
+_entry_decoder = msgspec.msgpack.Decoder(_EntryEnvelope)
+_start_decoder = msgspec.msgpack.Decoder(_StartEnvelope)
+
+
+def _pack(envelope: msgspec.Struct) -> bytes:
+    return PREFIX + msgspec.msgpack.encode(envelope)
+
+
+def encode_entry(payloads: Payloads, data: bytes, run: str, number: int) -> bytes:
+    """Return the stored form of an entry; raise `PayloadCodecError` if the codec fails."""
+    return _pack(_EntryEnvelope(outline_entry(data, run, number), payloads.encode(data)))
+
+
+def decode_entry(payloads: Payloads, data: bytes) -> bytes:
+    """Reverse `encode_entry`. An undecodable entry is returned as is, and `codec` rejects it."""
+    try:
+        if is_encoded(data):
+            return payloads.decode(_entry_decoder.decode(data[len(PREFIX) :]).entry)
+    except ValueError:
+        pass
+    return data
+
+
+def outline_entry(data: bytes, run: str, number: int) -> JournalOutline:
+    """Return the outline of a plain or encoded entry; raise `ValueError` if it is damaged."""
+    if is_encoded(data):
+        return _entry_decoder.decode(data[len(PREFIX) :]).outline
+    entry, outline = codec.decode_entry(data, run=run, number=number), JournalOutline()
+    for event in entry.events:
+        match event:
+            case OwnerChanged():
+                outline.owner = event.member
+            case SagaParked():
+                outline.is_parked = True
+            case SagaResumed() | CompensationSkipped():
+                outline.is_parked = False
+            case SagaCompensating():
+                outline.state, outline.is_parked = SagaState.COMPENSATING, False
+            case SagaFinished():
+                outline.state, outline.is_parked = event.state, False
+                outline.ended_ms = entry.clock_ms
+    return outline
+
+
+def merge_outlines(outlines: Iterable[JournalOutline]) -> JournalOutline:
+    """Combine the outlines of consecutive entries; the latest value of each field wins."""
+    merged = JournalOutline()
+    for outline in outlines:
+        for name, value in msgspec.structs.asdict(outline).items():
+            if value is not None:
+                setattr(merged, name, value)
+    return merged
+
+
+def encode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
+    """Return the stored form of a start record; raise `PayloadCodecError` if the codec fails."""
+    if payloads.codec is None:
+        return start
+    body = codec.decode_start(start.body, run=start.run)
+    digests = payloads.encode(codec.encode_start(_purged_body(body, ""), run=start.run))
+    envelope = _StartEnvelope(
+        codec.SagaStartRecord(b"", "", body.service), digests, payloads.encode(start.body)
+    )
+    return replace(start, body=_pack(envelope))
+
+
+def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
+    """Reverse `encode_start` or `purge_start`. An undecodable record is returned as is."""
+    if not is_encoded(start.body):
+        return start
+    try:
+        envelope = _start_decoder.decode(start.body[len(PREFIX) :])
+        if envelope.body:
+            return replace(start, body=payloads.decode(envelope.body))
+        body = codec.decode_start(payloads.decode(envelope.digests), run=start.run)
+    except ValueError:
+        return start
+    body = replace(body, state=envelope.outline.state)
+    return replace(start, body=codec.encode_start(body, run=start.run))
+
+
+def outline_start(start: SagaStart) -> codec.SagaStartRecord:
+    """Return the body of a start record, or only its service and state if it is encoded.
+
+    Raises:
+        ValueError: The record is damaged.
+    """
+    if is_encoded(start.body):
+        return _start_decoder.decode(start.body[len(PREFIX) :]).outline
+    return codec.decode_start(start.body, run=start.run)
+
+
+def purge_start(start: SagaStart, state: str) -> bytes:
+    """Return the body to retain with the id of a purged saga; no key is needed.
+
+    Raises:
+        ValueError: The record is damaged.
+    """
+    body = _purged_body(outline_start(start), state)
+    if is_encoded(start.body):
+        return _pack(_StartEnvelope(body, _start_decoder.decode(start.body[len(PREFIX) :]).digests))
+    return codec.encode_start(body, run=start.run)
+
+
+def _purged_body(body: codec.SagaStartRecord, state: str) -> codec.SagaStartRecord:
+    service = body.service and replace(body.service, participants=())
+    return codec.SagaStartRecord(b"", body.digest, service, state, without_values(body.context))

@@ -1,0 +1,108 @@
+"""Purge ended sagas: first their journals, then their barrier rows, and much later their ids.
+
+Every process that runs sagas calls `purge_sagas` periodically, and several may do so concurrently.
+The digest of a saga's arguments and its final state stay with its id, so that starting it again
+returns the outcome instead of running it twice.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.recovery_rules import smallest_clock_ms
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.log.journal import Journal, SagaRun, TombstoneFactory
+from syncpoint.coordinator.log.server_clocks import TOLERANCE_MS
+from syncpoint.coordinator.model import RunId, SagaStart, id_floor
+
+from ..core.model import CompensationCause, SagaFinished, SagaState
+from . import codec, envelopes
+
+
+def build_tombstone(run: SagaRun, last: bytes) -> bytes | None:
+    """Return the data to retain with a purged saga's id; None to drop a generated id."""
+    start = run.start
+    if start.saga == start.run:
+        return None
+    try:
+        outline = envelopes.outline_entry(last, start.run, run.entries - 1)
+        return envelopes.purge_start(start, "" if outline.ended_ms is None else str(outline.state))
+    except ValueError:
+        return b""
+
+
+def read_start_record(start: SagaStart) -> codec.SagaStartRecord:
+    """Decode a start record, even that of a purged saga. Raises `ValueError` if it is damaged."""
+    return envelopes.outline_start(start) if start.body else codec.SagaStartRecord(b"", "")
+
+
+def get_purged_outcome(run: SagaRun) -> SagaFinished:
+    """Return the final event of a purged saga, without its result.
+
+    Raises:
+        TransactionError: An older release purged the saga without retaining its state.
+    """
+    state = read_start_record(run.start).state
+    if not state:
+        raise TransactionError(
+            f"saga {run.start.saga} has ended and was purged, including its outcome. It does "
+            "not run again under this id: check its effects, and give a new saga a new id"
+        )
+    reason = (
+        None if state == SagaState.COMPLETED else CompensationCause("the cause has been purged", "")
+    )
+    return SagaFinished(SagaState(state), cause=reason)
+
+
+PURGE_BATCH_SIZE = 100
+"""Sagas or rows per delete. It is small because other writers wait for the log meanwhile."""
+
+
+class SagaPurgeResult(msgspec.Struct, frozen=True):
+    """The number of purged sagas, and the error of each participant whose barrier rows remain."""
+
+    sagas: int
+    errors: dict[str, str]
+
+
+async def purge_sagas(
+    coordinator: Coordinator, journal: Journal, keep: TombstoneFactory | None = None
+) -> SagaPurgeResult:
+    """Purge the sagas that ended more than `saga_retention` ago. Raises `LogUnavailable`.
+
+    `journal` is the coordinator's log. `keep` returns the data to retain with a saga's id for
+    `saga_id_retention`. Barrier rows are deleted once every run of their age has been purged, so a
+    long saga delays the deletion of later sagas' rows. That only costs space.
+    """
+    engine = coordinator.engine()
+    await engine.refresh_clock()
+    now_ms = engine.clock.expiry_ms()
+    # A heartbeat is always a little old, so only a larger difference means another clock.
+    now_ms = min(now_ms, smallest_clock_ms(await engine.read_members(), now_ms) + TOLERANCE_MS)
+    before_ms = now_ms - int(engine.settings.saga_retention * 1000)
+    sagas = 0
+    while count := await journal.forget_sagas(
+        PURGE_BATCH_SIZE, ended_before_ms=before_ms, keep=keep
+    ):
+        sagas += count
+    ids_before_ms = now_ms - int(engine.settings.saga_id_retention * 1000)
+    while await journal.forget_ids(PURGE_BATCH_SIZE, ended_before_ms=ids_before_ms):
+        pass
+    # A new saga's run id is later than this, unless its clock is off by the whole retention.
+    newest = RunId(id_floor(before_ms))
+    before = min(await journal.oldest_run() or newest, newest)
+    errors = {}
+    for participant in engine.participants.values():
+        if isinstance(participant, BarrierProvider):
+            try:
+                await _purge_barrier_rows(participant.barriers, before)
+            except TransactionError as error:
+                errors[participant.name] = str(error)
+    return SagaPurgeResult(sagas, errors)
+
+
+async def _purge_barrier_rows(barriers: BarrierStore, before: RunId) -> None:
+    while await barriers.forget(before, PURGE_BATCH_SIZE):
+        pass

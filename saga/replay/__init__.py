@@ -1,0 +1,1 @@
+"""Deterministic execution of saga functions."""

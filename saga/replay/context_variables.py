@@ -1,0 +1,319 @@
+"""Record the `contextvars` variables of a saga, and restore them wherever its code runs.
+
+The start record holds the caller's values of the declared variables. A `StepStarted` event holds
+the changes that the saga function had made when it called the step, because a saga that is being
+compensated is not replayed. Undeclared variables are never recorded, only reported.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from contextvars import Context, ContextVar, copy_context
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.values.stored import secrets_and_extras
+
+from ..core.model import ContextValue, StepId, StepStarted
+from ..serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
+
+logger = logging.getLogger("syncpoint.sagas")
+
+FRAMEWORK_PREFIXES = (
+    "apsw.",
+    "asgiref.",
+    "fastapi_",
+    "flask.",
+    "numpy.",
+    "quart.",
+    "structlog_",
+    "syncpoint_",
+    "werkzeug.",
+)
+FRAMEWORK_NAMES = frozenset(
+    {
+        "_ASYNC_CALLING_STACK",  # structlog
+        "_ASYNC_CALLING_THREAD",  # structlog
+        "_generic_recursion_cache",  # pydantic
+        "_warnings_context",  # warnings
+        "async_single_thread_context",  # asgiref
+        "current_allocator",  # NumPy
+        "current_async_library_cvar",  # sniffio
+        "current_context",  # OpenTelemetry and decimal
+        "current_scope",  # Sentry
+        "datadog_contextvar",  # ddtrace
+        "deadlock_context",  # asgiref
+        "decimal_context",  # decimal in pure Python
+        "isolation_scope",  # Sentry
+        "loguru_context",  # Loguru
+        "thread_sensitive_context",  # asgiref
+    }
+)
+"""Variables that libraries set for their own use. They are neither passed on nor reported."""
+
+MAX_WARNINGS = 1000
+"""Bounds the memory and the log output of a program that generates variable names."""
+
+_DECLARE = (
+    "Declare it with sagas.context_variable(variable, type), or silence this warning with "
+    "sagas.ignore_context_variable(variable)"
+)
+_SET_BY_CALLER = (
+    "saga %s was started with the undeclared context variable %r set; the saga and its steps will "
+    f"not see that value. {_DECLARE}"
+)
+_SET_BY_FUNCTION = (
+    "saga %s sets the undeclared context variable %r; its steps see the value, but after a crash "
+    f"or restart their compensations may not. {_DECLARE}"
+)
+_LOST = (
+    "saga %s had set the context variable %r, undeclared, in another process; the value was not "
+    f"recorded, so a step or compensation runs here without it. {_DECLARE}"
+)
+_DECLARED_LATER = (
+    "saga %s was started by a process that did not declare the context variable %r; it continues "
+    "without the caller's value"
+)
+
+RecordedContext = Mapping[str, ContextValue]
+
+
+class _Declaration(msgspec.Struct, frozen=True):
+    variable: ContextVar[Any]
+    codec: RecordedValueCodec
+    compare: bool
+
+    def encode(self, context: Context) -> bytes | None:
+        return self.codec.encode(context[self.variable]) if self.variable in context else None
+
+
+class _StepChanges(msgspec.Struct, frozen=True, array_like=True):
+    """Content of `StepStarted.context`: changed declared values and undeclared variables' names."""
+
+    values: dict[str, bytes]
+    undeclared: list[str]
+
+
+class _CallSite(msgspec.Struct, frozen=True):
+    """The variables that the saga function had changed when it called a step in this process."""
+
+    values: dict[str, bytes]
+    undeclared: dict[ContextVar[Any], Any]
+
+
+_changes_decoder = msgspec.msgpack.Decoder(_StepChanges)
+
+
+class ContextVariables:
+    """The context variables that one `Sagas` object declares or ignores."""
+
+    def __init__(self) -> None:
+        self.declared: dict[str, _Declaration] = {}
+        self._variables: set[ContextVar[Any]] = set()
+        self._ignored: set[str] = set()
+        self._warned: set[tuple[str, str, str]] = set()
+
+    def declare(self, variable: ContextVar[Any], kind: Any, compare: bool) -> None:
+        """Add a variable; see `Sagas.context_variable`."""
+        if not isinstance(variable, ContextVar):
+            raise ConfigurationError(
+                f"sagas.context_variable({variable!r:.80}): pass the ContextVar object itself"
+            )
+        name = variable.name
+        if name in self.declared and variable not in self._variables:
+            raise ConfigurationError(
+                f"two context variables are named {name!r}, and the journal identifies them by "
+                "name: rename one"
+            )
+        codec = RecordedValueCodec(kind, f"context variable {name!r}")
+        self.declared[name] = _Declaration(variable, codec, compare)
+        self._variables.add(variable)
+
+    def ignore(self, variable: ContextVar[Any] | str) -> None:
+        """Stop reporting a variable; see `Sagas.ignore_context_variable`."""
+        if not isinstance(variable, ContextVar | str):
+            raise ConfigurationError(
+                f"sagas.ignore_context_variable({variable!r:.80}): pass a ContextVar or its name"
+            )
+        self._ignored.add(variable if isinstance(variable, str) else variable.name)
+
+    def record(self, saga: str) -> dict[str, ContextValue]:
+        """Encode the caller's declared variables for a start record, and report undeclared ones.
+
+        Raises:
+            TransactionError: A value does not fit its declared type, or is too large.
+        """
+        context = copy_context()
+        for variable in self.find_undeclared(context):
+            self.warn(_SET_BY_CALLER, saga, variable.name)
+        recorded = {}
+        for name, declaration in self.declared.items():
+            data = declaration.encode(context)
+            if not declaration.compare:
+                fingerprint = None
+            elif data is None or _has_default_value(declaration.variable, context):
+                fingerprint = ""
+            else:
+                fingerprint = digest(declaration.codec.decode(data))
+            recorded[name] = ContextValue(data, fingerprint)
+        size = sum(len(entry.value or b"") for entry in recorded.values())
+        _check_size(size, f"the context variables of saga {saga}")
+        return recorded
+
+    def find_undeclared(self, context: Context) -> dict[ContextVar[Any], Any]:
+        """Return the application's variables in `context` that are neither declared nor ignored."""
+        return {
+            variable: value
+            for variable, value in context.items()
+            if variable not in self._variables
+            and variable.name not in self._ignored
+            and variable.name not in FRAMEWORK_NAMES
+            and not variable.name.startswith(FRAMEWORK_PREFIXES)
+            and not _has_default_value(variable, context)
+        }
+
+    def restore(self, values: Mapping[str, bytes]) -> None:
+        """Set variables in the current context to newly decoded copies of `values`.
+
+        Raises:
+            TransactionError: A variable is not declared here, or its value does not fit its type.
+        """
+        for name, data in values.items():
+            declaration = self.declared.get(name)
+            if declaration is None:
+                raise TransactionError(
+                    f"the saga has recorded the context variable {name!r}, which this process "
+                    f"does not declare: add sagas.context_variable({name}, type)"
+                )
+            declaration.variable.set(declaration.codec.decode(data))
+
+    def warn(self, message: str, saga: str, variable: str) -> None:
+        """Log `message` once for this saga function and variable."""
+        key = message, saga, variable
+        if key in self._warned or variable in self._ignored or len(self._warned) >= MAX_WARNINGS:
+            return
+        self._warned.add(key)
+        fields = {"saga": saga, "variable": variable}
+        log_event(logger, logging.WARNING, "context", message, *fields.values(), **fields)
+
+
+class SagaContext:
+    """The context variables of one saga run in this process."""
+
+    def __init__(self, variables: ContextVariables, saga: str, recorded: RecordedContext) -> None:
+        self._variables = variables
+        self._saga = saga
+        self._recorded = recorded
+        self._initial = {
+            name: entry.value for name, entry in recorded.items() if entry.value is not None
+        }
+        self._call_sites: dict[StepId, _CallSite] = {}
+
+    def create(self) -> Context:
+        """Return a new context for the saga function, with the values recorded at the start.
+
+        Raises:
+            TransactionError: This process cannot restore the values.
+        """
+        context = Context()
+        context.run(self._variables.restore, self._initial)
+        return context
+
+    def check(self, steps: Iterable[StepStarted] = ()) -> None:
+        """Raise `TransactionError` unless the start's and the steps' values can be restored."""
+        context = self.create()
+        for started in steps:
+            if started.context:
+                changes = _changes_decoder.decode(started.context)
+                context.run(self._variables.restore, changes.values)
+
+    def warn_if_incomplete(self) -> None:
+        """Report the variables that are declared here but were not where the saga started."""
+        for name in self._variables.declared.keys() - self._recorded.keys():
+            self._variables.warn(_DECLARED_LATER, self._saga, name)
+
+    def capture(self, step: StepId, arguments: bytes, context: Context) -> bytes:
+        """Encode how `context`, in which `step` is called, differs from the saga's start.
+
+        Returns:
+            The value for `StepStarted.context`; empty if nothing differs.
+
+        Raises:
+            TransactionError: A value does not fit its declared type, or is too large.
+        """
+        values = {
+            name: data
+            for name, declaration in self._variables.declared.items()
+            if (data := declaration.encode(context)) is not None and data != self._initial.get(name)
+        }
+        undeclared = self._variables.find_undeclared(context)
+        if not values and not undeclared:
+            return b""
+        if values:
+            size = len(arguments) + sum(map(len, values.values()))
+            _check_size(size, f"the arguments and changed context variables of step {step}")
+        self._call_sites[step] = _CallSite(values, undeclared)
+        names = sorted(variable.name for variable in undeclared)
+        for name in names:
+            self._variables.warn(_SET_BY_FUNCTION, self._saga, name)
+        return msgspec.msgpack.encode(_StepChanges(values, names))
+
+    def enter_step(self, started: StepStarted) -> None:
+        """Set the variables for a step or its compensation in the current, empty context.
+
+        Raises:
+            TransactionError: This process cannot restore the values.
+        """
+        changes = _StepChanges({}, [])
+        if started.context:
+            changes = _changes_decoder.decode(started.context)
+        call_site = self._call_sites.get(started.step) or _CallSite({}, {})
+        for variable, value in call_site.undeclared.items():
+            variable.set(value)
+        # The call site's values matter if the step was recorded before a variable was declared.
+        self._variables.restore(self._initial | call_site.values | changes.values)
+        available = {variable.name for variable in call_site.undeclared} | call_site.values.keys()
+        for name in set(changes.undeclared) - available:
+            self._variables.warn(_LOST, self._saga, name)
+
+
+def find_conflict(stored: RecordedContext, requested: RecordedContext) -> str | None:
+    """Return the name of a compared variable that differs between two starts of one saga id."""
+    for name, entry in requested.items():
+        previous = stored.get(name)
+        if previous is None or previous.digest is None or entry.digest is None:
+            continue
+        if previous.digest != entry.digest:
+            return name
+        old, new = previous.value, entry.value
+        if old and new and secrets_and_extras(old) != secrets_and_extras(new):  # not in digests
+            return name
+    return None
+
+
+def without_values(recorded: RecordedContext) -> dict[str, ContextValue]:
+    """Return only the digests, which are retained with the id of a purged saga."""
+    return {name: ContextValue(None, entry.digest) for name, entry in recorded.items()}
+
+
+def _check_size(size: int, subject: str) -> None:
+    if size > MAX_VALUE_BYTES:
+        raise TransactionError(
+            f"{subject} have {size} bytes, and a saga records at most {MAX_VALUE_BYTES}: keep an "
+            "id in the variable and read the rest by it"
+        )
+
+
+def _has_default_value(variable: ContextVar[Any], context: Context) -> bool:
+    try:
+        default = Context().run(variable.get)
+    except LookupError:
+        return False
+    value = context[variable]
+    # Only built-in scalars are compared, since `==` on other objects can run arbitrary code.
+    is_scalar = type(value) is type(default) and type(value) in (str, int, float, bytes)
+    return value is default or (is_scalar and value == default)

@@ -1,0 +1,396 @@
+"""A deterministic event loop without I/O, on which saga functions run live and in replay.
+
+It runs ready callbacks until every task waits. Its driver then delivers one response and runs it
+again. The same responses in the same order give the same execution in any process: the clock stands
+still between responses, timers are durable and are requested like steps, and tasks hash by creation
+order. Loop methods that would do I/O raise an error.
+
+The design follows Temporal's workflow event loop.
+
+Make `asyncio.as_completed` start coroutines in list order on a saga's event loop.
+
+It puts them into a set and starts them in the order of their memory addresses, which differs
+between replays. Unlike tasks, coroutines cannot be given a hash, so the loop looks up the original
+list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import cache
+from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.runtime import asyncio_compat
+
+from ..core.commands import AbandonCommand, SagaCommand, TimerCommand
+from ..core.model import StepId
+
+
+def get_as_completed_batch(coroutine: object, function: str) -> Sequence[Coroutine[Any, Any, Any]]:
+    """Return the coroutines that `as_completed` is starting with this one; empty for other callers.
+
+    Must be called directly by the loop's `create_task`. `function` names the saga function in
+    messages.
+
+    Raises:
+        ConfigurationError: The argument of `as_completed` has no defined order.
+    """
+    argument = asyncio_compat.as_completed_argument(sys._getframe(2))
+    if argument is None:
+        return ()
+    batch = (
+        [item for item in argument if asyncio.iscoroutine(item)] if _is_ordered(argument) else []
+    )
+    if not any(item is coroutine for item in batch):
+        raise ConfigurationError(
+            f"{function} gave asyncio.as_completed() a {type(argument).__name__}, whose coroutines "
+            "start in an undefined order, so a replay could take a different path: give it a "
+            "list of coroutines or of tasks"
+        )
+    return batch
+
+
+def _is_ordered(argument: object) -> bool:
+    return isinstance(argument, list | tuple)
+
+
+_T = TypeVar("_T")
+_Ts = TypeVarTuple("_Ts")
+_TaskBody: TypeAlias = Generator[Any, None, _T] | Coroutine[Any, Any, _T]
+
+MAX_CALLBACKS = 1_000_000
+"""After this many callbacks in one activation, seconds of CPU time, it counts as a busy loop."""
+MAX_SLEEP_SECONDS = 1e10
+"""Three centuries. It replaces `math.inf`, which cannot be converted to milliseconds."""
+MIN_PRUNE_THRESHOLD = 64
+MAX_CLOSE_ROUNDS = 64
+"""How often a dropped function may start more work in its `finally` blocks."""
+
+
+class DeterministicLoop(asyncio_compat.TimerAwareLoop):
+    """The event loop of the saga function `name`. `seed` is the same at every replay of a run."""
+
+    def __init__(self, name: str, seed: int) -> None:
+        self.saga_function = name
+        """The function's name. Coordinators look this attribute up, to reject transactions here."""
+        self.commands: list[SagaCommand] = []
+        """The commands issued since the driver last took the list."""
+        self.clock_ms = 0
+        """The time of the last response, in milliseconds since the epoch."""
+        self.is_paused = False
+        """While set, no ready callback runs."""
+        self.is_dropped = False
+        self.io_violation = ""
+        """Describes the first I/O attempted outside a step; set by `io_detection`."""
+        self._ready: deque[asyncio.Handle] = deque()
+        self._timers: dict[StepId, _DurableTimer] = {}
+        self._timer_count = 0
+        self._tasks: list[_DeterministicTask[Any]] = []
+        self._prune_threshold = MIN_PRUNE_THRESHOLD
+        self._seed = seed
+        self._task_count = 0
+        self._precreated: dict[int, _DeterministicTask[Any]] = {}
+        self._callback_error: BaseException | None = None
+
+    def __repr__(self) -> str:
+        return f"<Loop of {self.saga_function}>"
+
+    # Used by the driver.
+
+    def run_until_blocked(self) -> None:
+        """Run callbacks until none is ready. Another event loop in this thread is suspended
+        meanwhile.
+
+        Raises:
+            ConfigurationError: The tasks never block.
+        """
+        outer, hooks = _enter_loop(self), sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(None, None)  # the outer loop must not end this function's generators
+        ready, remaining = self._ready, MAX_CALLBACKS
+        try:
+            while ready and not self.is_paused:
+                handle = ready.popleft()
+                if not handle.cancelled():
+                    asyncio_compat.run_handle(handle)
+                remaining -= 1
+                if not remaining:
+                    raise ConfigurationError(
+                        f"{self.saga_function} keeps its event loop busy and waits for no step: "
+                        "await the event that it looks for, for instance with an asyncio.Event"
+                    )
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+            _restore_loop(outer)
+
+    def prioritize_last_ready(self) -> None:
+        """Move the callback that became ready last to the front of the queue."""
+        self._ready.rotate(1)
+
+    def fire_timer(self, sleep: StepId, *, is_early: bool = False) -> bool:
+        """Fire a timer and, unless `is_early`, advance the clock to it; False if it is not set."""
+        timer = self._timers.pop(sleep, None)
+        if timer is None:
+            return False
+        if not is_early:
+            self.clock_ms = max(self.clock_ms, math.ceil(timer.when() * 1000))
+        self._ready.append(timer)
+        return True
+
+    @property
+    def has_timers(self) -> bool:
+        """True if a timer is pending."""
+        return bool(self._timers)
+
+    def unretrieved_exception(self) -> BaseException | None:
+        """Return an exception that no code has retrieved, such as that of an unawaited task."""
+        for task in self._tasks:
+            if task.done() and asyncio_compat.has_unretrieved_exception(task):
+                return task.exception()
+        return self._callback_error
+
+    @property
+    def has_failed_task(self) -> bool:
+        """True if a task was cancelled or has failed; it may hold calls that it never awaited."""
+        ended = [task for task in self._tasks if task.done()]
+        return any(task.cancelled() or task.exception() for task in ended)
+
+    def drop(self) -> None:
+        """Silently close all tasks and stop the loop permanently.
+
+        The coroutines receive `GeneratorExit`. Their `finally` blocks run, but commands issued
+        there are discarded.
+        """
+        self.is_dropped = True
+        outer = _enter_loop(self)
+        try:
+            for _ in range(MAX_CLOSE_ROUNDS):
+                remaining = [task for task in self._tasks if not task.done()]
+                if not remaining:
+                    break
+                for task in remaining:
+                    # In its own context, where the tokens of `ContextVar.set` are valid.
+                    with suppress(RuntimeError):  # the context is entered: the task is running
+                        task.own_context.run(_close, task.get_coro())
+                for task in remaining:
+                    task.cancel()  # the coroutine is closed and cannot observe this
+                for _ in range(len(self._ready)):
+                    asyncio_compat.run_handle(self._ready.popleft())
+        finally:
+            _restore_loop(outer)
+        for task in self._tasks:
+            asyncio_compat.suppress_unretrieved_exception(task)
+        for collection in (self._tasks, self._ready, self._timers, self.commands):
+            collection.clear()
+
+    # The event loop interface.
+
+    def time(self) -> float:
+        return self.clock_ms / 1000
+
+    def call_soon(
+        self,
+        callback: Callable[[Unpack[_Ts]], object],
+        *args: *_Ts,
+        context: Context | None = None,
+    ) -> asyncio.Handle:
+        handle = asyncio.Handle(callback, args, self, context)
+        self._ready.append(handle)
+        return handle
+
+    def call_later(
+        self,
+        delay: float,
+        callback: Callable[[Unpack[_Ts]], object],
+        *args: *_Ts,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        return self._start_timer(self.time() + delay, delay, callback, args, context)
+
+    def call_at(
+        self,
+        when: float,
+        callback: Callable[[Unpack[_Ts]], object],
+        *args: *_Ts,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        return self._start_timer(when, when - self.time(), callback, args, context)
+
+    def _start_timer(
+        self,
+        when: float,
+        seconds: float,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        context: Context | None,
+    ) -> _DurableTimer:
+        if math.isnan(seconds):
+            raise ValueError(f"{self.saga_function} sleeps for NaN seconds")
+        seconds = min(max(seconds, 0.0), MAX_SLEEP_SECONDS)
+        timer = _DurableTimer(when, callback, args, self, context)
+        timer.id = StepId(f"sleep:{self._timer_count}")
+        self._timer_count += 1
+        self._timers[timer.id] = timer
+        is_sleep = asyncio_compat.is_sleep_callback(callback)
+        self.commands.append(TimerCommand(timer.id, seconds, "sleep" if is_sleep else "timeout"))
+        return timer
+
+    def on_timer_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        assert isinstance(handle, _DurableTimer)
+        if self._timers.pop(handle.id, None) is not None:
+            self.commands.append(AbandonCommand(handle.id))
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(
+        self, coro: _TaskBody[_T], *, name: str | None = None, **options: Any
+    ) -> asyncio.Task[_T]:
+        existing = self._precreated.pop(id(coro), None)
+        if existing is not None:
+            return existing
+        batch = get_as_completed_batch(coro, self.saga_function)
+        if not batch:
+            return self._create_task(coro, name, options)
+        self._precreated = {
+            id(coroutine): self._create_task(coroutine, None, {}) for coroutine in batch
+        }
+        return self._precreated.pop(id(coro))
+
+    def _create_task(
+        self, coroutine: _TaskBody[_T], name: str | None, options: dict[str, Any]
+    ) -> _DeterministicTask[_T]:
+        self._task_count += 1
+        number = self._seed + self._task_count
+        task: _DeterministicTask[_T] = _DeterministicTask(
+            coroutine, number, loop=self, name=name, **options
+        )
+        self._tasks.append(task)
+        if len(self._tasks) > self._prune_threshold:
+            self._tasks = [
+                kept
+                for kept in self._tasks
+                if not kept.done() or asyncio_compat.has_unretrieved_exception(kept)
+            ]
+            self._prune_threshold = 2 * len(self._tasks) + MIN_PRUNE_THRESHOLD
+        return task
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Store the first exception from a callback or an unretrieved future."""
+        self._callback_error = self._callback_error or context.get("exception")
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return asyncio_compat.running_loop() is self
+
+    def is_closed(self) -> bool:
+        return False
+
+
+@cache
+def verify_asyncio() -> None:
+    """Raise `ConfigurationError` if saga functions cannot be replayed on this Python."""
+    asyncio_compat.verify()
+    started: list[int] = []
+    count = 32  # enough that the order of a set is not that of the list by chance
+
+    async def record(number: int) -> None:
+        started.append(number)
+
+    async def start_all() -> None:
+        coroutines = {number: record(number) for number in range(count)}
+        for result in asyncio.as_completed([*reversed(coroutines.values())]):
+            await result
+
+    loop = DeterministicLoop("verify_asyncio", 0)  # type: ignore[abstract]
+    loop.create_task(start_all())
+    loop.run_until_blocked()
+    loop.drop()
+    is_ordered = started == [*reversed(range(count))]
+    asyncio_compat.require({"the way asyncio.as_completed creates tasks": is_ordered})
+
+
+class _DurableTimer(asyncio.TimerHandle):
+    __slots__ = ("id",)
+    id: StepId
+
+
+class _DeterministicTask(asyncio.Task[_T]):
+    """A task whose position in a set is the same at every replay.
+
+    `asyncio.wait` and `TaskGroup` iterate over sets of tasks, and the default hash is a memory
+    address.
+    """
+
+    def __init__(self, coroutine: Any, number: int, **options: Any) -> None:
+        self._number = number
+        context: Context | None = options.pop("context", None)
+        self.own_context = copy_context() if context is None else context
+        """The same as `get_context()`, which Python 3.11 lacks."""
+        super().__init__(coroutine, context=self.own_context, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+_OuterLoop: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
+
+
+def _enter_loop(loop: DeterministicLoop) -> _OuterLoop:
+    """Make `loop` this thread's running loop, and return the previous state for `_restore_loop`.
+
+    Since Python 3.14 a thread has one current task across all loops, so the outer task is left with
+    the functions that asyncio documents for task implementations.
+    """
+    outer = asyncio_compat.running_loop()
+    task = asyncio.current_task(outer) if outer is not None else None
+    if outer is not None and task is not None:
+        asyncio_compat.leave_task(outer, task)
+    asyncio_compat.set_running_loop(loop)
+    return outer, task
+
+
+def _restore_loop(previous: _OuterLoop) -> None:
+    outer, task = previous
+    asyncio_compat.set_running_loop(outer)
+    if outer is not None and task is not None:
+        asyncio_compat.enter_task(outer, task)
+
+
+def _close(coroutine: Any) -> None:
+    """Close a coroutine, even if it awaits again in its `finally` blocks."""
+    for _ in range(MAX_CLOSE_ROUNDS):
+        try:
+            coroutine.close()
+        except RuntimeError:  # it waits again: coroutine ignored GeneratorExit
+            continue
+        except BaseException:  # exceptions from a dropped function are irrelevant
+            return
+        return
+
+
+def _forbidden_method(method: str) -> Callable[..., NoReturn]:
+    def refuse(self: DeterministicLoop, *args: object, **options: object) -> NoReturn:
+        raise ConfigurationError(
+            f"{self.saga_function} called {method}() of its event loop: this belongs in a step. A "
+            "saga function runs again after a crash, so it only calls steps; connections, "
+            "threads, files and processes are for them"
+        )
+
+    return refuse
+
+
+for _verb in dir(asyncio.AbstractEventLoop):
+    if not _verb.startswith("_") and _verb not in vars(DeterministicLoop):
+        setattr(DeterministicLoop, _verb, _forbidden_method(_verb))

@@ -1,0 +1,391 @@
+"""Execute one saga function, live or in replay.
+
+`start` and `resume` run the function's tasks until all of them wait, and return the commands that
+they issued, in order. Those depend only on the arguments, the run's id, and the responses with
+their order and times. Replaying a journal therefore brings another process to the same state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextvars import copy_context
+from hashlib import blake2b
+from random import Random
+from typing import Any, Protocol
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    ProtocolError,
+    StepFailed,
+    TransactionError,
+)
+from syncpoint.coordinator.runtime import asyncio_compat
+from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted, is_resource_exhaustion
+from syncpoint.coordinator.runtime.log_setup import format_traceback_locations, log_event
+from syncpoint.coordinator.transaction import unawaited
+from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
+
+from ..core.commands import (
+    AbandonCommand,
+    CommandResponse,
+    EventCommand,
+    EventDelivered,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
+    RecordCommand,
+    SagaCommand,
+    StepCommand,
+    StepRejected,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
+)
+from ..core.model import (
+    DeclaredError,
+    EventRejected,
+    EventValidated,
+    ProgressReported,
+    StepAbandoned,
+    StepFailure,
+    StepId,
+    StepPolicy,
+    StepResult,
+)
+from ..definition.signature import InstanceRegistry
+from ..serialization.event_values import EventType
+from ..serialization.exceptions import DeclaredErrorCodec, to_cause
+from ..serialization.values import RecordedByNewerCode, RecordedValueCodec
+from . import io_detection
+from .context_variables import ContextVariables, SagaContext
+from .loop import DeterministicLoop
+from .sync_function import SyncFunctionThread
+
+logger = logging.getLogger("syncpoint.sagas")
+
+
+class SagaDefinition(Protocol):
+    """The parts of `SagaFunction` that the runner uses."""
+
+    display_name: str
+    is_coroutine: bool
+    instances: InstanceRegistry
+
+    @property
+    def result(self) -> RecordedValueCodec: ...
+
+    def bind(self, arguments: bytes) -> Callable[[], Any]: ...
+
+
+class StepDefinition(Protocol):
+    """The parts of `StepFunction` that the runner uses."""
+
+    name: str
+    policy: StepPolicy
+    errors: DeclaredErrorCodec
+    instances: InstanceRegistry
+
+    @property
+    def result(self) -> RecordedValueCodec: ...
+
+
+class FunctionRunner(DeterministicLoop):
+    """The event loop of one saga function, driven by responses. It does not access the log."""
+
+    def __init__(
+        self, saga: SagaDefinition, arguments: bytes, run: str, context: SagaContext | None = None
+    ) -> None:
+        seed = int.from_bytes(blake2b(run.encode(), digest_size=7).digest())
+        super().__init__(saga.display_name, seed)
+        self.outcome: FunctionOutcome | None = None
+        """The function's outcome, once it has ended and none of its commands is outstanding."""
+        self.thread: SyncFunctionThread | None = None
+        """The thread of a synchronous function; None for a coroutine function."""
+        self.can_retry_on_shortage = False
+        """Treat a resource shortage in the function as temporary, rather than as its outcome."""
+        self.missing_await = ""
+        """Describes the first call without `await`, with its location."""
+        self.issued_calls = unawaited.AwaitTracker()
+        """The step calls made, to detect one that is stored in a variable and never awaited."""
+        self._saga = saga
+        self._arguments = arguments
+        self._run_id = run
+        self._context = context or SagaContext(ContextVariables(), saga.display_name, {})
+        self._main: asyncio.Task[Any] | None = None
+        self._waiting: dict[StepId, _ResponseFuture] = {}
+        self._listening: dict[StepId, _EventFuture] = {}
+        self._occurrences: dict[str, int] = {}
+        self._declaring: dict[str, DeclaredErrorCodec] = {}
+        self._versions: dict[str, int] = {}
+        self._random: Random | None = None
+        self._has_warned = False
+        self._newer_code_error: RecordedByNewerCode | None = None
+
+    # Used by the engine.
+
+    def start(self, clock_ms: int) -> list[SagaCommand]:
+        """Start the function at `clock_ms` and return the commands of its first activation.
+
+        If a temporary shortage of threads or other resources is raised here or in `resume`, this
+        runner can no longer be used.
+
+        Raises:
+            TransactionError: The arguments no longer match the annotations, or the function
+                performed I/O outside a step.
+        """
+        io_detection.start_detection()
+        function = self._saga.bind(self._arguments)
+        context = self._context.create()
+        self.clock_ms = clock_ms
+        if not self._saga.is_coroutine:
+            self.thread = context.run(SyncFunctionThread, self, function)
+            function = self.thread.run
+        self._main = self.create_task(function(), name=self.saga_function, context=context)
+        return self._activate()
+
+    def resume(self, key: StepId, response: CommandResponse, clock_ms: int) -> list[SagaCommand]:
+        """Deliver one response at `clock_ms` and return the new commands.
+
+        Raises:
+            ProtocolError: The function does not wait for `key`.
+            TransactionError: The function performed I/O outside a step.
+        """
+        self.clock_ms = max(self.clock_ms, clock_ms)
+        if isinstance(response, TimerElapsed):
+            is_awaited = self.fire_timer(key, is_early=response.is_early)
+        elif isinstance(response, EventDelivered):
+            listener = self._listening.pop(key, None)
+            is_awaited = listener is not None
+            if listener is not None:
+                listener.set_result(response)
+        else:
+            waiter = self._waiting.pop(key, None)
+            is_awaited = waiter is not None
+            if waiter is not None:
+                waiter.resolve(response)
+        if not is_awaited:
+            raise ProtocolError(
+                f"{self.saga_function} does not wait for {key}, which was answered {response}"
+            )
+        if isinstance(response, VersionResponse):
+            self.is_paused = False
+            self.prioritize_last_ready()
+        return self._activate()
+
+    def drop(self) -> None:
+        """Abandon the execution. This happens automatically once the outcome is known."""
+        self._waiting.clear()
+        self._listening.clear()
+        super().drop()
+        self._main = None
+
+    def _activate(self) -> list[SagaCommand]:
+        try:
+            self.run_until_blocked()
+            self.outcome = self._check_outcome()
+        except ConfigurationError as error:
+            self.outcome = FunctionRaised(to_cause(error, ()))
+        except SystemExit:  # escapes the loop, although its task has also stored it
+            return self._activate()
+        commands, self.commands = self.commands, []
+        if self.outcome is not None or self.io_violation or self._newer_code_error:
+            self.drop()
+        if self._newer_code_error is not None:  # even if the function has caught it
+            raise self._newer_code_error
+        if self.io_violation:  # even if the function has caught the exception
+            raise TransactionError(self.io_violation)
+        return commands
+
+    def _check_outcome(self) -> FunctionOutcome | None:
+        """Return the function's outcome if it has ended and no step is outstanding, or None."""
+        main = self._main
+        assert main is not None
+        if self._newer_code_error is not None:
+            return None
+        if not main.done():
+            if self._waiting or self._listening or self.has_timers:
+                return None
+            raise ConfigurationError(
+                f"{self.saga_function} waits for something that can never happen: no step, no "
+                "event and no sleep is left that could end it"
+            )
+        error = asyncio.CancelledError() if main.cancelled() else main.exception()
+        if isinstance(error, ResourceExhausted):
+            raise error
+        if error is not None and self.can_retry_on_shortage and is_resource_exhaustion(error):
+            raise ResourceExhausted(str(error) or type(error).__name__) from error
+        if error is None and self._waiting:
+            if not self._has_warned:
+                self._has_warned = True
+                message = "%s returned without awaiting %s: it is waited for"
+                logger.warning(message, self.saga_function, ", ".join(self._waiting))
+            return None
+        error = error or self.unretrieved_exception()
+        if error is None:
+            missing_await = self.missing_await or (
+                "" if self.has_failed_task else self.issued_calls.describe_unawaited()
+            )
+            error = ConfigurationError(missing_await) if missing_await else None
+        if error is None:
+            try:
+                return FunctionReturned(self._saga.result.encode(main.result()))
+            except TransactionError as encoding_error:
+                error = encoding_error
+        fields = {
+            "run": self._run_id,
+            "error": type(error).__name__,
+            "place": format_traceback_locations(error),
+        }
+        message = "saga run %s: its function raised %s at %s"
+        log_event(logger, logging.INFO, "raised", message, *fields.values(), **fields)
+        return FunctionRaised(to_cause(error, self._declaring.items()))
+
+    # Used by the saga function.
+
+    async def call_step(self, step: StepDefinition, arguments: bytes, digest: str) -> Any:
+        """Issue a step command, and return the step's result or raise its error."""
+        if step.instances is not self._saga.instances:
+            raise ConfigurationError(
+                f"step {step.name} was defined with another Sagas object, and {self.saga_function} "
+                "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
+            )
+        call = f"{step.name}:{digest}"
+        key = StepId(f"{call}:{self._next_occurrence(call)}")
+        call_site = copy_context() if self.thread is None else self.thread.context
+        context = self._context.capture(key, arguments, call_site)
+        command = StepCommand(key, step.name, arguments, step.policy, self.missing_await, context)
+        match await self._issue(key, command):
+            case StepResult(value):
+                try:
+                    return step.result.decode(value)
+                except RecordedByNewerCode as error:
+                    self._newer_code_error = error
+                    raise
+            case DeclaredError(value):
+                self._declaring[step.name] = step.errors
+                raise step.errors.decode(value)
+            case StepFailure(error, message):
+                raise StepFailed(error, message)
+            case StepRejected(reason):
+                raise ConfigurationError(reason)
+            case other:
+                raise ProtocolError(f"{key} was answered {other}")
+
+    async def version(self, name: str, newest: int) -> int:
+        """Return the code version that this run follows at every check with this name."""
+        if name not in self._versions:
+            key = StepId(f"version:{name}")
+            self.is_paused = True  # keeps the task order of a run that never checked the version
+            response = await self._issue(key, VersionCommand(key, name, newest))
+            assert isinstance(response, VersionResponse)
+            self._versions[name] = response.number
+        return self._versions[name]
+
+    async def event(self, name: str, expected: EventType) -> Any:
+        """Wait for the named event. One with an invalid value is rejected and skipped."""
+        while True:
+            self._check_not_dropped()
+            key = StepId(f"event:{name}:{self._next_occurrence(f'event:{name}')}")
+            self.commands.append(EventCommand(key, name, expected.schema))
+            listener = self._listening[key] = _EventFuture(key, self)
+            delivered = await listener
+            if isinstance(delivered.outcome, EventRejected):
+                continue
+            try:
+                return self._read_event(delivered, expected)
+            except UnknownToThisCode as error:
+                self._newer_code_error = RecordedByNewerCode(f"event {name}", error)
+                raise self._newer_code_error from error
+            except CodecError as error:
+                fields = {"run": self._run_id, "event": name}
+                message = "saga run %s: event %s was rejected because its value is invalid"
+                log_event(logger, logging.WARNING, "set-aside", message, *fields.values(), **fields)
+                self.commands.append(RecordCommand(EventRejected(delivered.sent, str(error))))
+
+    def _read_event(self, delivered: EventDelivered, expected: EventType) -> Any:
+        if isinstance(delivered.outcome, EventValidated):
+            return expected.codec.decode(delivered.outcome.value)
+        value, validated = expected.read(delivered.value, delivered.awaited_schema)
+        if validated is not None:
+            self.commands.append(RecordCommand(EventValidated(delivered.sent, validated)))
+        return value
+
+    def report_progress(self, progress: bytes) -> None:
+        """Record the encoded progress value in the journal."""
+        self.commands.append(RecordCommand(ProgressReported(progress)))
+
+    def stop_listening(self, key: StepId) -> None:
+        """Abandon the wait for an event."""
+        if self._listening.pop(key, None) is not None:
+            self.commands.append(AbandonCommand(key))
+
+    def _next_occurrence(self, call: str) -> int:
+        """Count a call, and return the number of equal calls before it."""
+        occurrence = self._occurrences[call] = self._occurrences.get(call, -1) + 1
+        return occurrence
+
+    def _check_not_dropped(self) -> None:
+        if self.is_dropped:
+            raise GeneratorExit(f"{self.saga_function} is not run any more")
+
+    def _issue(self, key: StepId, command: SagaCommand) -> asyncio.Future[CommandResponse]:
+        self._check_not_dropped()
+        waiter = self._waiting[key] = _ResponseFuture(key, self)
+        self.commands.append(command)
+        return waiter
+
+    @property
+    def random(self) -> Random:
+        """A generator that produces the same numbers at every replay."""
+        if self._random is None:
+            self._random = Random(self._run_id)
+        return self._random
+
+
+def _note_missing_await(description: str) -> None:
+    run = asyncio_compat.running_loop()
+    if isinstance(run, FunctionRunner) and not run.is_dropped:
+        run.missing_await = run.missing_await or description
+
+
+unawaited.add_listener(_note_missing_await)
+
+
+class _ResponseFuture(asyncio.Future[CommandResponse]):
+    """Future for a step or version. If cancelled, it stays pending until the response arrives."""
+
+    def __init__(self, key: StepId, run: FunctionRunner) -> None:
+        super().__init__(loop=run)
+        self._run = run
+        self._key = key
+        self._is_abandoned = False
+
+    def cancel(self, msg: object = None) -> bool:
+        if self.done() or self._run.is_dropped:
+            return super().cancel(msg)
+        if not self._is_abandoned:
+            self._is_abandoned = True
+            self._run.commands.append(AbandonCommand(self._key))
+        return True
+
+    def resolve(self, response: CommandResponse) -> None:
+        if isinstance(response, StepAbandoned):
+            super().cancel()
+        else:
+            self.set_result(response)
+
+
+class _EventFuture(asyncio.Future[EventDelivered]):
+    """Future for an event. Like a sleep, it can be cancelled immediately."""
+
+    def __init__(self, key: StepId, run: FunctionRunner) -> None:
+        super().__init__(loop=run)
+        self._run = run
+        self._key = key
+
+    def cancel(self, msg: object = None) -> bool:
+        if not self.done() and not self._run.is_dropped:
+            self._run.stop_listening(self._key)
+        return super().cancel(msg)

@@ -1,0 +1,139 @@
+"""Scan a saga function's bytecode for calls that are not deterministic.
+
+Only names that the function's own code references directly are checked, such as `time.time`,
+however they were imported. `io_detection` catches I/O in the functions that it calls, and comparing
+each replay with the journal reveals the rest.
+"""
+
+from __future__ import annotations
+
+import builtins
+import datetime
+import dis
+import os
+import random
+import re
+import secrets
+import socket
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import CodeType, ModuleType
+from typing import Any
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from . import io_clients
+
+_FUNCTIONS_BY_REPLACEMENT = {
+    "sagas.now()": (
+        *(time.time, time.time_ns, time.monotonic, time.monotonic_ns, time.perf_counter),
+        *(datetime.datetime.now, datetime.datetime.utcnow, datetime.datetime.today),
+        datetime.date.today,
+    ),
+    "sagas.uuid()": (uuid.uuid1, uuid.uuid4),
+    "sagas.random()": tuple(
+        getattr(random, name) for name in random.__all__ if not name[0].isupper()
+    ),
+    "asyncio.sleep() or sagas.sleep()": (time.sleep,),
+    "a step for it": (
+        *(os.urandom, secrets.token_hex, secrets.token_bytes, secrets.token_urlsafe),
+        *(open, input),
+        *(socket.socket, socket.create_connection, threading.Thread),
+    ),
+}
+_REPLACEMENTS = {
+    function: replacement
+    for replacement, functions in _FUNCTIONS_BY_REPLACEMENT.items()
+    for function in functions
+}
+
+_VARIABLE = re.compile("(LOAD|STORE)_(?:FAST|DEREF|GLOBAL)")
+"""Matches the names of the instructions that access a variable."""
+
+
+def check_deterministic(function: Callable[..., Any], display_name: str) -> None:
+    """Raise `ConfigurationError` naming the first nondeterministic call and its replacement."""
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return
+    names = {**vars(builtins), **function.__globals__, **_closure_variables(function)}
+    references = list(_referenced_names(code, names))
+    loaded_clients = (
+        io_clients.LoadedClients()
+    )  # after the scan, which loads the function's own imports
+    for path, value in references:
+        if loaded_clients.contains(value):
+            raise ConfigurationError(
+                f"{display_name} uses {path}, which belongs in a step: the function runs "
+                "again after a "
+                "crash, and would do it again. Call it in a function with @sagas.step, which is "
+                "harmless=True if there is nothing to undo"
+            )
+        replacement = _REPLACEMENTS.get(value) if callable(value) and _is_hashable(value) else None
+        if replacement is not None:
+            raise ConfigurationError(
+                f"{display_name} uses {path}, which returns a different result when the "
+                "function runs "
+                f"again after a crash: use {replacement}"
+            )
+
+
+def _closure_variables(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the function's closure variables that already have a value."""
+    names = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            names[name] = cell.cell_contents
+    return names
+
+
+def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield each dotted name that the code or its nested functions use, with its value if known.
+
+    `enclosing` holds the names of the outer scopes. Imports within the code are followed too.
+    """
+    names = {**enclosing, **dict.fromkeys((*code.co_varnames, *code.co_cellvars))}
+    path, value, module = "", None, None
+    for instruction in dis.get_instructions(code):
+        variables = _VARIABLE.findall(instruction.opname)
+        if variables:
+            # From Python 3.13 on one instruction may store or load two of them.
+            operands = (
+                instruction.argval
+                if isinstance(instruction.argval, tuple)
+                else (instruction.argval,)
+            )
+            for access, path in zip(variables, operands, strict=True):
+                if access == "STORE":
+                    names[path], value = value, None
+                else:
+                    value = names.get(path)
+                    yield path, value
+        elif instruction.opname == "IMPORT_NAME":
+            io_clients.import_if_known(instruction.argval)
+            module = sys.modules.get(instruction.argval)
+            value = sys.modules.get(instruction.argval.partition(".")[0])
+        elif instruction.opname == "IMPORT_FROM":
+            value = getattr(module, instruction.argval, None)
+        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(
+            value, ModuleType | type
+        ):
+            path, value = f"{path}.{instruction.argval}", getattr(value, instruction.argval, None)
+            yield path, value
+        elif instruction.opname != "EXTENDED_ARG":  # a prefix of the next instruction
+            value = None
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _referenced_names(constant, names)
+
+
+def _is_hashable(value: object) -> bool:
+    try:
+        hash(value)
+    except TypeError:
+        return False
+    return True

@@ -1,0 +1,1 @@
+"""Encoding of arguments, results, event values and exceptions."""

@@ -1,0 +1,285 @@
+"""Encode exceptions for the journal, and decode them.
+
+A step's declared errors are reconstructed as their own class, even in another process, because the
+step lists the classes. For any other exception the journal stores the class name and the message,
+and no class is looked up by that name.
+
+Encode the arguments and attributes of a declared exception, and restore them.
+
+They are decoded by the annotations of the exception's class and its `__init__`; plain values need
+none. Of any other value only the text is stored, and using it raises an error that explains this.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from types import MemberDescriptorType
+from typing import Any, NoReturn, get_type_hints
+from uuid import UUID
+
+import msgspec
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LockTimeout,
+    SagaCompensated,
+    StepFailed,
+    TransactionError,
+)
+from syncpoint.coordinator.values.plain import read_model, write_model
+
+from ..core.model import CompensationCause, StepFailure
+from .values import MAX_VALUE_BYTES
+
+MAX_TEXT_CHARACTERS = 2000
+
+_BUILTIN_TYPES = {
+    cls.__name__: cls
+    for cls in (
+        *(str, int, float, bool, bytes, list, dict, tuple, set, frozenset),
+        *(Decimal, UUID, datetime, date, time, timedelta),
+    )
+}
+_TEXT_ONLY = "text"
+
+
+class ExceptionPayload(msgspec.Struct, omit_defaults=True):
+    """The stored form of a declared exception.
+
+    Attributes:
+        error: The name of its class.
+        kinds: For each part that its annotation would not restore, the name of a built-in type or
+            `_TEXT_ONLY`. The keys are attribute names, and "0", "1", ... for arguments.
+    """
+
+    error: str
+    args: list[msgspec.Raw]
+    fields: dict[str, msgspec.Raw]
+    kinds: dict[str, str] = {}
+
+    @property
+    def text(self) -> str:
+        return ", ".join(str(msgspec.json.decode(argument)) for argument in self.args)
+
+
+class UnrecordedValue:
+    """Placeholder for a value that could not be recorded. It prints like the original."""
+
+    def __init__(self, text: str, subject: str) -> None:
+        self._text = text
+        self._why = (
+            f"{subject} was {text:.80}, of which only the text was recorded: annotate it in the "
+            "__init__ of the exception, with a class that its module knows, or carry plain values"
+        )
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(object.__getattribute__(self, "_why"))
+
+
+def to_payload(error: Exception) -> ExceptionPayload:
+    """Convert an exception to its stored form."""
+    annotations = _annotations(type(error))
+    kinds: dict[str, str] = {}
+
+    def recorded(name: str, value: object) -> msgspec.Raw:
+        data, kind = _encode_part(value, annotations.get(name))
+        if kind:
+            kinds[name] = kind
+        return data
+
+    return ExceptionPayload(
+        type(error).__name__,
+        [recorded(str(index), part) for index, part in enumerate(error.args)],
+        {name: recorded(name, part) for name, part in _attributes(error).items()},
+        kinds,
+    )
+
+
+def from_payload(kind: type[Exception], payload: ExceptionPayload) -> Exception:
+    """Reconstruct an exception of class `kind`. Errors from the class's own code propagate."""
+    annotations = _annotations(kind)
+
+    def read(name: str, subject: str, data: msgspec.Raw) -> Any:
+        if payload.kinds.get(name) == _TEXT_ONLY:
+            return UnrecordedValue(msgspec.json.decode(data), f"{subject} of {kind.__name__}")
+        return _decode_part(data, payload.kinds.get(name, ""), annotations.get(name))
+
+    args = [read(str(index), f"argument {index}", part) for index, part in enumerate(payload.args)]
+    error = kind.__new__(kind, *args)  # __init__ may take other arguments than `args`
+    attributes = {name: read(name, name, part) for name, part in payload.fields.items()}
+    for name, value in {"args": tuple(args), **attributes}.items():
+        object.__setattr__(error, name, value)  # also works for a frozen dataclass
+    return error
+
+
+def safe_str(value: object) -> str:
+    """Return a truncated, encodable `str(value)`, including the members of an exception group."""
+    try:
+        text = str(value)
+        if isinstance(value, BaseExceptionGroup):
+            text += ": " + "; ".join(f"{type(e).__name__}: {safe_str(e)}" for e in value.exceptions)
+    except Exception as error:
+        text = f"str() failed: {error!r}"
+    text = text.encode("utf-8", "backslashreplace").decode()  # file names may contain surrogates
+    return text if len(text) <= MAX_TEXT_CHARACTERS else text[: MAX_TEXT_CHARACTERS - 1] + "…"
+
+
+def _encode_part(value: object, annotation: Any) -> tuple[msgspec.Raw, str]:
+    """Return a value as JSON with its `ExceptionPayload.kinds` entry; empty if none is needed."""
+    try:
+        data = msgspec.Raw(msgspec.json.encode(value, enc_hook=write_model))
+        for kind in ("", type(value).__name__):
+            copy = _decode_part(data, kind, annotation)
+            if type(copy) is type(value) and copy == value:
+                return data, kind
+    except Exception:  # the value's own code may raise
+        pass
+    # A string that is not valid JSON text is still restored as a string, with escapes.
+    kind = "str" if isinstance(value, str) else _TEXT_ONLY
+    return msgspec.Raw(msgspec.json.encode(safe_str(value))), kind
+
+
+def _decode_part(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
+    target_type = _BUILTIN_TYPES.get(kind, Any) if kind else annotation or Any
+    try:
+        return msgspec.json.decode(data, type=target_type, dec_hook=read_model)
+    except (TypeError, ValueError):  # for example, a string that __init__ derived from the argument
+        return msgspec.json.decode(data)
+
+
+def _attributes(error: Exception) -> dict[str, Any]:
+    """Return an exception's attributes, including those in `__slots__`."""
+    slots = [
+        name
+        for cls in type(error).__mro__
+        for name, member in vars(cls).items()
+        if isinstance(member, MemberDescriptorType) and not name.startswith("__")
+    ]
+    return {**{name: getattr(error, name) for name in slots if hasattr(error, name)}, **vars(error)}
+
+
+def _annotations(kind: type[Exception]) -> dict[str, Any]:
+    """Return the annotations of attributes and `__init__` parameters, the latter also by index."""
+    initializer = (
+        kind.__init__ if inspect.isfunction(kind.__init__) else None
+    )  # Exception takes anything
+    try:
+        hints = {
+            **({} if initializer is None else get_type_hints(initializer)),
+            **get_type_hints(kind),
+        }
+        parameters = (
+            [] if initializer is None else list(inspect.signature(initializer).parameters)[1:]
+        )
+    except Exception:  # an annotation may name what only type checkers import
+        return {}
+    return {**hints, **{str(index): hints.get(name) for index, name in enumerate(parameters)}}
+
+
+INDEFINITE_ERRORS = (TimeoutError, ConnectionError, TransactionError)
+"""Exceptions that leave it unknown whether a step took effect.
+
+Two subclasses are definite: `SagaCompensated`, which is final for its saga id, and `LockTimeout`.
+"""
+
+_decoder = msgspec.json.Decoder(ExceptionPayload)
+
+
+class DeclaredErrorCodec:
+    """Codec for the exceptions that one step declares in `errors`."""
+
+    def __init__(self, classes: Iterable[type[Exception]], step: str) -> None:
+        """Raise `ConfigurationError` for a class that leaves the step's effect unknown."""
+        self.classes = tuple(classes)
+        for cls in self.classes:
+            if not (isinstance(cls, type) and issubclass(cls, Exception)):
+                raise ConfigurationError(f"errors of {step}: {cls!r} is not an exception class")
+            if _is_indefinite(cls):
+                raise ConfigurationError(
+                    f"errors of {step}: after {cls.__name__} it is not known whether the step "
+                    "happened, perhaps at an earlier attempt. Declare exceptions that say that it "
+                    "did not; after any other the step is compensated"
+                )
+
+    def encode(self, error: Exception) -> bytes:
+        """Encode an exception; only its message if it is too large or cannot be reconstructed."""
+        data = msgspec.json.encode(to_payload(error))
+        if len(data) <= MAX_VALUE_BYTES and isinstance(self.decode(data), type(error)):
+            return data
+        text = msgspec.Raw(msgspec.json.encode(safe_str(error)))
+        return msgspec.json.encode(ExceptionPayload(type(error).__name__, [text], {}))
+
+    def decode(self, data: bytes) -> Exception:
+        """Reconstruct an exception with its class, arguments and attributes.
+
+        Return `StepFailed` instead if the class is no longer declared or reconstruction fails.
+        """
+        payload = _decoder.decode(data)
+        kind = next(
+            (cls for cls in _with_subclasses(self.classes) if cls.__name__ == payload.error), None
+        )
+        try:
+            if kind is not None:
+                return from_payload(kind, payload)
+        except Exception:  # the exception's own code may raise
+            pass
+        return StepFailed(payload.error, payload.text)
+
+
+def _is_indefinite(kind: type[Exception]) -> bool:
+    if issubclass(kind, SagaCompensated | LockTimeout):
+        return False
+    return any(
+        issubclass(indefinite, kind) or issubclass(kind, indefinite)
+        for indefinite in INDEFINITE_ERRORS
+    )
+
+
+def format_declared_error(data: bytes) -> str:
+    """Format an encoded declared error as name and message, without needing its class."""
+    payload = _decoder.decode(data)
+    return ": ".join([payload.error, *([payload.text] if payload.args else [])])
+
+
+def to_step_failure(error: BaseException) -> StepFailure:
+    """Convert an undeclared exception to its journal form."""
+    error = _unwrap_group(error)
+    return StepFailure(type(error).__name__, safe_str(error))
+
+
+def to_cause(
+    error: BaseException, declaring: Iterable[tuple[str, DeclaredErrorCodec]]
+) -> CompensationCause:
+    """Convert a saga function's exception to a compensation cause.
+
+    `declaring` holds the names and codecs of the steps that have raised declared errors in this
+    run.
+    """
+    error = _unwrap_group(error)
+    if isinstance(error, StepFailed):
+        return CompensationCause(error.error, error.message)
+    for step, declared in declaring:
+        if isinstance(error, declared.classes):
+            return CompensationCause(
+                type(error).__name__, safe_str(error), step, declared.encode(error)
+            )
+    return CompensationCause(type(error).__name__, safe_str(error))
+
+
+def _unwrap_group(error: BaseException) -> BaseException:
+    """Unwrap exception groups with a single member, as `TaskGroup` raises when one task fails."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
+
+
+def _with_subclasses(classes: Sequence[type[Exception]]) -> Iterator[type[Exception]]:
+    for cls in classes:
+        yield cls
+        yield from _with_subclasses(cls.__subclasses__())

@@ -1,0 +1,1 @@
+"""The runtime that executes steps and takes over sagas from other processes."""

@@ -1,0 +1,526 @@
+"""Drive one saga: perform the actions of its state machine and feed the results back.
+
+The driver makes no decisions. Failed requests to the log or a database are retried indefinitely
+with backoff, while an exception from a step is an outcome. A driver belongs to no caller, so
+cancelling a task that waits for the saga does not affect it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections import deque
+from collections.abc import Awaitable, Callable, Container, Coroutine, Sequence
+from contextvars import Context
+from functools import partial
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, Protocol, TypeVar, cast
+
+from syncpoint.coordinator import tracing
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.errors import (
+    LogFull,
+    LogUnavailable,
+    PayloadCodecError,
+    ProtocolError,
+    TransactionError,
+)
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.runtime import failpoint
+from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted, is_resource_exhaustion
+from syncpoint.coordinator.runtime.log_setup import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+    retry_level,
+)
+from syncpoint.coordinator.runtime.retry import RetryMode, retry_with_backoff
+
+from ..child_sagas.supervisor import ChildSupervisor
+from ..core.events import (
+    ActivationCompleted,
+    ActivationFailed,
+    AppendEntry,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CancelOperation,
+    EntryRecorded,
+    FenceStep,
+    JournalLoaded,
+    JournalPurged,
+    ReleaseSaga,
+    ReportOutcome,
+    ResumeFunction,
+    SagaAction,
+    SagaInput,
+    StartFunction,
+    StartTimer,
+    StepFenced,
+    StopChild,
+    TimerDue,
+)
+from ..core.model import JournalEntry, SagaFinished, StepAbandoned, StepId, WriterToken
+from ..core.protocol import SagaStateMachine
+from ..definition.saga import SagaFunction
+from ..journal import codec
+from ..journal.store import read_entries
+from ..replay.context_variables import SagaContext
+from ..serialization.exceptions import to_step_failure
+from ..serialization.values import RecordedByNewerCode
+from .clock import CancellableTimer, WorkerClock
+from .evictable_function import EvictableFunction
+from .executor import StepExecutor, StepUnavailable, log_step_failure, logger
+from .format_marker import MarkerWriter
+from .thread_pool import SagaThreadPool, log_shortage
+
+_T = TypeVar("_T")
+
+ACTIVATION_RETRY = StepId("held")
+"""Timer key for retrying an activation after a resource shortage. Inputs queue meanwhile."""
+
+
+class DriverHost(Protocol):
+    """The part of `SagaEngine` that a driver uses."""
+
+    engine: TransactionEngine
+    journal: Journal
+    executor: StepExecutor
+    threads: SagaThreadPool
+    clock: WorkerClock
+    drivers: dict[RunId, SagaDriver]
+
+    async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
+        """Wait for the end of a saga in this process; return None after the timeout."""
+
+    def on_saga_finished(self, run: RunId, done: SagaFinished) -> None:
+        """Report that the saga's outcome is durable."""
+
+    def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
+        """Report that the driver has stopped. `reason` is set if the saga cannot continue here."""
+
+    def hand_over(self, run: RunId, reason: str) -> None:
+        """Let another worker take the saga over soon, because it needs newer code."""
+
+    def schedule_retake(self, run: RunId) -> None:
+        """Request a new driver for the saga, after this one hit a temporary shortage."""
+
+
+class SagaDriver:
+    """Drives one saga in this process. All methods are called on the coordinator's event loop."""
+
+    def __init__(
+        self,
+        host: DriverHost,
+        start: SagaStart,
+        saga: SagaFunction[..., Any, Any],
+        context: SagaContext,
+    ) -> None:
+        self.run = run = start.run
+        self.token = WriterToken(secrets.token_hex(8))
+        started_ms = id_time_ms(TransactionId(run))
+        self.machine = SagaStateMachine(self.token, host.engine.member, started_ms, saga.timeout)
+        self.is_stopped = False
+        self._trace = tracing.SagaSpan("saga", saga=saga.name, run=run)
+        self._marker = MarkerWriter(self.machine, self.post, host.engine.settings.timeout)
+        self.children = ChildSupervisor(
+            self, host, start, self._retry_indefinitely, self._handle_error
+        )
+        self._host = host
+        self._saga = saga
+        self._context = context
+        self._function: EvictableFunction | None = None
+        self._events: deque[SagaInput] = deque()
+        self._is_posting = False
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self._calls: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
+        self._timers: dict[StepId, CancellableTimer] = {}
+        self._is_draining = False
+        self._idle = asyncio.Event()
+        self._start_record: SagaStart | None = None
+        """The start record of a new saga, which is written with its first entry."""
+        self._started: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
+
+    def __repr__(self) -> str:
+        return f"<Driver of {self._saga.name} {self.run} {self.machine!r}>"
+
+    def is_busy(self, paused: Container[asyncio.Task[None]]) -> bool:
+        """Return whether the saga does more than wait for a timer, an event or a `paused` call."""
+        calls = [task for _, task in self._calls.values() if task not in paused]
+        has_work = calls or self._tasks or self._events or self.children.is_stopping
+        return bool(has_work) or ACTIVATION_RETRY in self._timers
+
+    # Starting and stopping.
+
+    def begin(self, start: SagaStart, arguments: bytes) -> asyncio.Future[SagaStart]:
+        """Start a new saga, whose start record is written with its first entry.
+
+        The returned future resolves to the start record stored under the saga's id. If that is a
+        different one, nothing runs here. Completing the future from outside stops further write
+        attempts.
+        """
+        self._start_record = start
+        self._started = started = asyncio.get_running_loop().create_future()
+        self.open(arguments)
+        return started
+
+    def open(self, arguments: bytes, entries: Sequence[JournalEntry] = ()) -> None:
+        """Start the state machine with the complete journal, which is empty for a new saga."""
+        self._function = EvictableFunction(
+            self._saga, arguments, self.run, self._host.threads, self._context
+        )
+        self.post(JournalLoaded(tuple(entries), self._host.clock.now_ms()))
+
+    async def drain(self) -> None:
+        """Wait until running calls have ended and are recorded, without starting new ones."""
+        self._is_draining = True
+        self._update_idle()
+        await self._idle.wait()
+
+    def drop(self, reason: str = "") -> None:
+        """Stop immediately, as a crash would, leaving the saga to be taken over."""
+        if self.is_stopped:
+            return
+        self.is_stopped = True
+        self._trace.end()
+        self._idle.set()
+        self.children.update()
+        self._marker.update(is_over=self.is_stopped)
+        for task in (*self._tasks, *(task for _, task in self._calls.values())):
+            task.cancel()
+        for timer in self._timers.values():
+            timer.cancel()
+        if self._function is not None:
+            self._function.drop()
+        if self._started is not None and not self._started.done():
+            message = f"the saga may have begun, but {reason or 'the coordinator closes'}"
+            self._started.set_exception(
+                LogUnavailable(f"{message}: start it again under the same id")
+            )
+        self._host.on_driver_stopped(self, reason)
+
+    async def poll_journal(self) -> None:
+        """Read the entries that other writers have appended. Raises `LogUnavailable`."""
+        number = self.machine.next_entry
+        try:
+            entries = await read_entries(self._host.journal, self.run, number)
+        except ValueError as error:
+            self._handle_error(error)
+            return
+        if entries and self._start_record is not None:
+            self._resolve_start(self._start_record)  # the log's response may have been lost
+        for position, entry in enumerate(entries, number):
+            if not self.is_stopped:
+                self.post(EntryRecorded(position, entry))
+        if number and not entries and not await self._host.journal.entries(self.run, 0, 1):
+            self.post(JournalPurged())
+
+    # The input loop.
+
+    def post(self, event: SagaInput) -> None:
+        """Feed an input to the state machine and start the resulting actions."""
+        self._events.append(event)
+        if not (
+            self._is_posting or ACTIVATION_RETRY in self._timers
+        ):  # otherwise it is processed later
+            self._process_events()
+
+    def _process_events(self, deferred: StartFunction | ResumeFunction | None = None) -> None:
+        self._is_posting = True
+        try:
+            if deferred is not None:
+                self._activate(deferred)
+            while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
+                for action in self.machine.step(self._events.popleft()):
+                    self._perform(action)
+        except Exception as error:
+            self._handle_error(error)
+        finally:
+            self._is_posting = False
+        self.children.update()
+        self._marker.update(is_over=self.is_stopped)
+        self._update_idle()
+
+    def _perform(self, action: SagaAction) -> None:
+        match action:
+            case StartFunction() | ResumeFunction():
+                self._activate(action)
+            case AppendEntry():
+                if not self._append_nowait(action):
+                    self._spawn(self._append(action))
+            case CallStep() if not self._is_draining:
+                self._calls[action.started.step] = action, self._create_task(self._call(action))
+            case FenceStep():
+                self._spawn(self._fence(action))
+            case StartTimer(sleep, due_ms):
+                fire = partial(self._fire_timer, sleep)
+                self._timers[sleep] = self._host.clock.ring_at(due_ms, fire)
+            case CancelOperation(key):
+                timer = self._timers.pop(key, None)
+                if timer is not None:
+                    timer.cancel()
+                elif key in self._calls:
+                    self._cancel_call(*self._calls[key])
+            case StopChild(link):
+                self.children.stop(link)
+            case ReportOutcome(done):
+                self._host.on_saga_finished(self.run, done)
+                self.drop()
+            case ReleaseSaga(parked):
+                self.drop("it is parked, and its journal says why" if parked else "")
+
+    def _cancel_call(self, call: CallStep, task: asyncio.Task[None]) -> None:
+        self._host.executor.stop(task)
+        if getcoroutinestate(cast(Any, task.get_coro())) == CORO_CREATED:
+            # The task will never run, so it cannot report its own cancellation.
+            del self._calls[call.started.step]
+            self._events.append(
+                CallCompleted(
+                    call.started.step, call.operation, StepAbandoned(), self._host.clock.now_ms()
+                )
+            )
+
+    def _activate(self, action: StartFunction | ResumeFunction) -> None:
+        """Run the saga function until it waits, and queue the result ahead of all other inputs."""
+        function = self._function
+        assert function is not None
+        try:
+            commands = function.activate(action)
+        except RecordedByNewerCode as error:
+            if (
+                not self._calls
+            ):  # a step in a thread would keep running while another worker repeats it
+                self._host.hand_over(self.run, str(error))
+            self.drop(str(error))
+        except TransactionError as error:
+            self._events.appendleft(ActivationFailed(str(error)))
+        except ResourceExhausted as error:
+            self._retry_activation_later(action, function.failures, error)
+        else:
+            self._events.appendleft(ActivationCompleted(tuple(commands), function.outcome))
+
+    def _retry_activation_later(
+        self, action: StartFunction | ResumeFunction, failures: int, error: ResourceExhausted
+    ) -> None:
+        """Retry an activation after a backoff. Nothing is recorded, and inputs queue meanwhile."""
+        log_shortage(failures, f"saga run {self.run} waits", error)
+
+        def go_on() -> None:
+            del self._timers[ACTIVATION_RETRY]
+            self._process_events(action)
+
+        settings = self._host.engine.settings
+        delay = min(settings.retry_first * 2.0 ** min(failures, 20), settings.retry_most)
+        self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, go_on)
+
+    def _fire_timer(self, sleep: StepId) -> None:
+        del self._timers[sleep]
+        if self.machine.awaits_events:
+            self._spawn(self._fire_timer_after_poll(sleep))
+        else:
+            self.post(TimerDue(sleep, self._host.clock.now_ms()))
+
+    async def _fire_timer_after_poll(self, sleep: StepId) -> None:
+        """Read the journal first: it may hold an event that was sent before the timer was due."""
+        await self._retry_indefinitely("the log", self.poll_journal)
+        self.post(TimerDue(sleep, self._host.clock.now_ms()))
+
+    def _create_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        # An empty context, since the caller's would not be available after a crash either.
+        return asyncio.get_running_loop().create_task(coroutine, context=Context())
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+
+    def _task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._handle_error(error)
+        self._update_idle()
+
+    def _update_idle(self) -> None:
+        if self._is_draining and not self._tasks and not self._calls:
+            self._idle.set()
+
+    def _handle_error(self, error: BaseException) -> None:
+        """Stop the driver after an unexpected error. A temporary one leads to a new takeover."""
+        if is_resource_exhaustion(error) or isinstance(error, PayloadCodecError):
+            self._host.schedule_retake(self.run)
+            self.drop()
+        elif not self.is_stopped:
+            kind, location = describe_error_type(error), format_traceback_locations(error)
+            fields = {"run": self.run, "error": kind, "place": location}
+            message = "a bug stops saga run %s here: %s at %s"
+            log_event(logger, logging.CRITICAL, "broken", message, *fields.values(), **fields)
+            self.drop(f"{kind} was raised")
+
+    # Asynchronous actions.
+
+    def _append_nowait(self, action: AppendEntry) -> bool:
+        """Start an append without a wrapper task. Return False if the local clock is too far
+        behind.
+        """
+        failpoint.reach("append:before", self)
+        try:
+            proposed = self._build_entry(action)
+        except LogUnavailable:
+            return False
+        write = self._write_entry(action, proposed[1])
+
+        def done(future: asyncio.Future[bytes | SagaRun | None]) -> None:
+            self._tasks.discard(future)
+            if self.is_stopped or future.cancelled():
+                return
+            try:
+                failure = future.exception()
+                if failure is None:
+                    self._on_appended(action, proposed, future.result())
+                elif isinstance(failure, LogFull) and self._fail_start_if_unwritten(failure):
+                    self.drop()
+                elif isinstance(failure, PayloadCodecError) and self._started is not None:
+                    if not self._started.done():
+                        self._started.set_exception(failure)
+                    self.drop()
+                elif isinstance(failure, Exception):
+                    self._spawn(self._append(action, proposed, failure))
+            except BaseException as error:
+                self._handle_error(error)
+
+        context = Context()  # empty, as in `_create_task`
+        future = context.run(asyncio.ensure_future, write)
+        self._tasks.add(future)
+        future.add_done_callback(done, context=context)
+        return True
+
+    def _fail_start_if_unwritten(self, failure: LogFull) -> bool:
+        """Fail the pending start and return True if the full log wrote nothing of the saga."""
+        if not failure.nothing_written or self._started is None or self._started.done():
+            return False
+        self._started.set_exception(LogFull(f"the saga has not begun: {failure}"))
+        return True
+
+    async def _append(
+        self,
+        action: AppendEntry,
+        proposed: tuple[JournalEntry, bytes] | None = None,
+        failure: Exception | None = None,
+    ) -> None:
+        """Append an entry with retries, reusing `proposed` because it may already be stored."""
+
+        async def append() -> tuple[tuple[JournalEntry, bytes], bytes | SagaRun | None]:
+            nonlocal proposed
+            proposed = proposed or self._build_entry(action)
+            if self._started is not None and self._started.done() and not action.number:
+                return proposed, None  # the caller has stopped waiting for the start
+            return proposed, await self._write_entry(action, proposed[1])
+
+        self._on_appended(action, *await self._retry_indefinitely("the log", append, failure))
+
+    def _write_entry(self, action: AppendEntry, entry: bytes) -> Awaitable[bytes | SagaRun | None]:
+        """Write an entry to the log, with the start record if it is a new saga's first."""
+        ended_ms = (
+            self._host.clock.now_ms() if isinstance(action.events[-1], SagaFinished) else None
+        )
+        journal = self._host.journal
+        if self._start_record is not None and not action.number:
+            return journal.start_saga(self._start_record, entry, ended_ms=ended_ms)
+        return journal.append(self.run, action.number, entry, ended_ms=ended_ms)
+
+    def _on_appended(
+        self,
+        action: AppendEntry,
+        proposed: tuple[JournalEntry, bytes],
+        stored: bytes | SagaRun | None,
+    ) -> None:
+        if isinstance(stored, SagaRun):
+            self._resolve_start(stored.start)
+            stored = proposed[1] if stored.start.run == self.run else None
+        failpoint.reach("append:after", self)
+        if stored is None:
+            self.post(JournalPurged())
+        elif stored == proposed[1]:
+            self.post(EntryRecorded(action.number, proposed[0]))
+        else:
+            entry = codec.decode_entry(stored, run=self.run, number=action.number)
+            self.post(EntryRecorded(action.number, entry))
+
+    def _resolve_start(self, start: SagaStart) -> None:
+        """Report the start record stored under the saga's id, which may be another caller's."""
+        started, self._started = self._started, None
+        if started is not None and not started.done():
+            started.set_result(start)
+
+    def _build_entry(self, action: AppendEntry) -> tuple[JournalEntry, bytes]:
+        """Build and encode an entry. Raises `LogUnavailable` if the local clock is far behind."""
+        events = self.machine.journal_state.assign_attempt_ids(
+            action.events, self._host.engine.generate_id
+        )
+        entry = JournalEntry(self.token, self._host.clock.now_ms(), events)
+        try:
+            return entry, codec.encode_entry(entry, run=self.run, number=action.number)
+        except ValueError as error:
+            raise ProtocolError(str(error)) from error  # retrying would not help
+
+    async def _call(self, call: CallStep) -> None:
+        """Run a call and report its end. `_cancel_call` does that for a task that never ran."""
+        step = call.started.step
+        completion: CallCompleted | CallDeferred
+        failpoint.reach("call:before", self)
+        try:
+            self._enter_context(call)
+            with self._trace.child("step", step=call.started.name, operation=call.operation):
+                completion = await self._host.executor.call(self.run, call, self._marker)
+        except StepUnavailable as error:
+            self.drop(str(error))
+            return
+        except asyncio.CancelledError as error:
+            if self.is_stopped:
+                raise
+            was_stopped = self._calls[step][1].cancelling() > 0
+            outcome = StepAbandoned() if was_stopped else to_step_failure(error)
+            if not was_stopped:
+                log_step_failure(self.run, call, error)
+            completion = CallCompleted(step, call.operation, outcome, self._host.clock.now_ms())
+        except Exception as error:
+            self._handle_error(error)
+            return
+        finally:
+            del self._calls[step]
+        failpoint.reach("call:after", self)
+        self.post(completion)
+
+    def _enter_context(self, call: CallStep) -> None:
+        """Set the saga's context variables in the task of a call. Raises `StepUnavailable`."""
+        try:
+            self._context.enter_step(call.started)
+        except TransactionError as error:
+            raise StepUnavailable(str(error)) from error
+
+    async def _fence(self, action: FenceStep) -> None:
+        failpoint.reach("close:before", self)
+        step = action.started
+        fence = partial(self._host.executor.fence, self.run, action)
+        result = await self._retry_indefinitely(step.kind.resource or "the log", fence)
+        failpoint.reach("close:after", self)
+        self.post(StepFenced(step.step, action.operation, result, self._host.clock.now_ms()))
+
+    async def _retry_indefinitely(
+        self,
+        resource: str,
+        operation: Callable[[], Awaitable[_T]],
+        failure: Exception | None = None,
+    ) -> _T:
+        settings = self._host.engine.settings
+        delays = (settings.retry_first, settings.retry_most)
+        return await retry_with_backoff(
+            resource, operation, RetryMode.FOREVER, delays, self._log_retry, failure
+        )
+
+    def _log_retry(self, resource: str, failures: int, error: Exception) -> None:
+        message = "saga run %s waits for %s, which has failed %d times: %s"
+        fields = {"run": self.run, "resource": resource, "failures": failures, "error": str(error)}
+        log_event(logger, retry_level(failures), "waits", message, *fields.values(), **fields)

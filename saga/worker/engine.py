@@ -1,0 +1,586 @@
+"""Run the sagas of one open coordinator: those started here and those whose owner has died.
+
+Any process of a service may continue any of its sagas, and none of another service's. Member
+liveness only determines who should try a takeover; the journal decides who owns the saga. A live
+owner that writes nothing also loses the saga after a growing timeout, because it may be hung or
+suspended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LogUnavailable,
+    PayloadCodecError,
+    TransactionError,
+)
+from syncpoint.coordinator.log.base import PAGE_SIZE
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.watch import wait_for_member_failure
+from syncpoint.coordinator.model import MemberId, RunId, SagaStart
+from syncpoint.coordinator.runtime.log_setup import (
+    describe_error_type,
+    format_traceback_locations,
+    log_event,
+)
+from syncpoint.coordinator.runtime.timers import wait_with_timeout
+
+from ..core.model import JournalEntry, OwnerChanged, SagaFinished, SagaParked
+from ..core.service import ServiceIdentity, ServiceResolver
+from ..core.state import SagaJournalState
+from ..definition.registry import SagaRegistry
+from ..definition.saga import SagaFunction
+from ..journal import codec
+from ..journal.encoded import with_payload_codec
+from ..journal.retention import build_tombstone, purge_sagas, read_start_record
+from ..journal.store import read_entries, read_outline
+from ..replay.context_variables import ContextVariables, SagaContext
+from .clock import WorkerClock
+from .driver import SagaDriver
+from .executor import StepExecutor, logger
+from .locks import release_ended_saga_locks
+from .newer_code import explain_newer_step, release_ownership
+from .thread_pool import SagaThreadPool
+
+SCAN_CONCURRENCY = 16
+POLL_DELAY_FACTOR = 10
+MAX_POLL_DELAY = 30.0
+
+EVENT_POLL_INTERVAL = 0.3
+"""Seconds between polls for events that were sent to the sagas running here."""
+
+PURGE_INTERVAL = 60.0
+"""Average seconds between purges."""
+
+INITIAL_TAKEOVER_TIMEOUT = 600.0
+"""Seconds for which a live owner may write nothing. It doubles with each takeover.
+
+A plain step that takes longer is called a second time elsewhere, with the same key.
+"""
+
+MAX_DOUBLINGS = 10
+
+IDLE_LOCK_ROUNDS = 60
+"""Purges that skip the search for locks after one search found no saga locks.
+
+To find them, ZooKeeper has to list the names of all idempotency keys.
+"""
+
+ORPHAN_WARNING_DELAY = 60.0
+"""Seconds that a dead owner's saga waits before processes that lack its function warn."""
+
+FOREIGN_WARNING_DELAY = 10.0
+"""The same delay for another service's saga whose function name is also defined here."""
+
+
+class JournalInactivity(msgspec.Struct):
+    """Tracks how long the journal of a saga that is not driven here has been unchanged.
+
+    Attributes:
+        entries: The journal's length.
+        since: The event loop time at which that length was first observed.
+        owner: The saga's owner, once it has been read.
+        takeover_timeout: Seconds of inactivity after which the saga is taken from a live owner.
+    """
+
+    entries: int
+    since: float
+    owner: MemberId | None = None
+    takeover_timeout: float = 0.0
+    has_warned: bool = False
+
+
+class SagaEngine:
+    """Drives, takes over and purges the sagas of one process, on the coordinator's event loop."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        definitions: SagaRegistry,
+        services: ServiceResolver,
+        clock: WorkerClock,
+        variables: ContextVariables,
+    ) -> None:
+        self.engine = coordinator.engine()
+        log = self.engine.log
+        if not isinstance(log, Journal):
+            raise ConfigurationError(
+                f"the log {coordinator.log_url.partition(':')[0]}: keeps no sagas yet: use sqlite:"
+            )
+        self.journal = with_payload_codec(log, coordinator.payloads)
+        self.threads = SagaThreadPool(self.engine.settings.saga_threads)
+        self.executor = StepExecutor(coordinator, definitions, self.threads, clock)
+        self.clock = clock
+        self.drivers: dict[RunId, SagaDriver] = {}
+        self._coordinator = coordinator
+        self._definitions = definitions
+        self._services = services
+        self._variables = variables
+        self._liveness_wait = 0.0
+        """Seconds that the current scan has waited to learn which members are alive."""
+        self._waiting: dict[RunId, list[asyncio.Future[SagaFinished | None]]] = {}
+        self._inactivity: dict[RunId, JournalInactivity] = {}
+        self._alive: set[MemberId] = set()
+        """The members that were live in the last scan, or have joined since."""
+        self._blocked: dict[RunId, tuple[int, str]] = {}
+        """Sagas that cannot continue here: the journal's length at that time, and the reason."""
+        self._handed_over: dict[RunId, tuple[int, str]] = {}
+        """Sagas that need newer code: the journal's length at the last check, and the reason."""
+        self._undecoded: set[RunId] = set()
+        """Sagas in `_blocked` that are read again, because the payload codec may recover."""
+        self._to_retake: set[RunId] = set()
+        """Sagas of this process that lost their driver and can be taken over immediately."""
+        self._background: list[asyncio.Task[None]] = []
+        self._stop_error: BaseException | None = None
+
+    def start(self) -> None:
+        """Start the background tasks. Idempotent."""
+        if self._background:
+            return
+        loop = asyncio.get_running_loop()
+        self._background = [
+            loop.create_task(self._scan_loop()),
+            loop.create_task(self._event_poll_loop()),
+            loop.create_task(self._purge_loop()),
+        ]
+
+    async def stop(self) -> None:
+        """Let running steps end within the drain timeout, then release all sagas."""
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(*self._background, return_exceptions=True)
+        drivers = list(self.drivers.values())
+        if drivers:
+            draining = [asyncio.create_task(driver.drain()) for driver in drivers]
+            await asyncio.wait(draining, timeout=self.engine.settings.drain_timeout)
+            for task in draining:
+                task.cancel()
+        self.abort(TransactionError("the coordinator is closing"))
+
+    def abort(self, error: BaseException) -> None:
+        """Stop immediately, and raise `error` in every caller that waits for a saga."""
+        self._stop_error = error
+        for task in self._background:
+            task.cancel()
+        for driver in list(self.drivers.values()):
+            driver.drop()
+        for waiter in [future for waiters in self._waiting.values() for future in waiters]:
+            if not waiter.done():
+                waiter.set_exception(error)
+
+    # Sagas that run in this process.
+
+    async def begin(
+        self, saga: SagaFunction[..., Any, Any], start: SagaStart, body: codec.SagaStartRecord
+    ) -> SagaStart:
+        """Start a saga unless its id is in use, and return the start record stored under that id.
+
+        Raises:
+            LogUnavailable: The saga may have started.
+        """
+        context = SagaContext(self._variables, saga.name, body.context)
+        driver = self.drivers[start.run] = SagaDriver(self, start, saga, context)
+        started = driver.begin(start, body.arguments)
+        seconds = self.engine.settings.timeout
+
+        def give_up() -> None:
+            if not started.done():
+                started.set_exception(
+                    LogUnavailable(
+                        f"the log did not confirm the start of saga {start.saga} within "
+                        f"{seconds:g} s: start it again under the same id"
+                    )
+                )
+
+        try:
+            return await wait_with_timeout(started, seconds, give_up)
+        except BaseException:
+            self._to_retake.add(start.run)
+            raise
+
+    def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
+        """Continue a saga in this process, given its complete journal."""
+        run = saga_run.start.run
+        saga = self._definitions.functions.get(saga_run.start.definition)
+        if saga is None or run in self.drivers:
+            return
+        body = codec.decode_start(saga_run.start.body, run=run)
+        context = SagaContext(self._variables, saga.name, body.context)
+        try:
+            context.check()
+        except TransactionError as error:  # left to a process that can restore the variables
+            self._mark_blocked(run, len(entries), str(error))
+            return
+        context.warn_if_incomplete()
+        driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context)
+        self._inactivity.pop(run, None)
+        self._undecoded.discard(run)
+        driver.open(body.arguments, entries)
+
+    def drive_when_started(self, saga: str) -> None:
+        """Drive, without waiting for a scan, a saga that a local commit may have started."""
+        task = asyncio.get_running_loop().create_task(self._drive_if_new(saga))
+        self._background.append(task)
+        task.add_done_callback(self._background.remove)
+
+    async def _drive_if_new(self, saga: str) -> None:
+        with suppress(LogUnavailable):  # the next scan finds it
+            saga_run = await self.journal.find_saga(saga)
+            if saga_run is not None and not saga_run.entries:
+                self.drive(saga_run, [])
+
+    def on_saga_finished(self, run: RunId, done: SagaFinished) -> None:
+        """Deliver a saga's durable outcome to the callers that wait for it."""
+        for waiter in self._waiting.pop(run, ()):
+            if not waiter.done():
+                waiter.set_result(done)
+
+    def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
+        """Remove a stopped driver. `reason` is set if the saga cannot continue here."""
+        self.drivers.pop(driver.run, None)
+        self._inactivity.pop(driver.run, None)
+        if reason:
+            self._mark_blocked(driver.run, driver.machine.next_entry, reason)
+
+    def hand_over(self, run: RunId, reason: str) -> None:
+        """Release the saga at the next scan, because it needs newer code."""
+        self._handed_over[run] = -1, reason
+
+    def schedule_retake(self, run: RunId) -> None:
+        """Let the next scan take the saga over again, after a temporary shortage."""
+        self._to_retake.add(run)
+
+    def _mark_blocked(self, run: RunId, entries: int, reason: str) -> None:
+        """Skip the saga in this process until its journal grows."""
+        if self._blocked.get(run) == (entries, reason) and run in self._undecoded:
+            return
+        self._blocked[run] = entries, reason
+        message = "saga run %s cannot continue in this process: %s"
+        log_event(logger, logging.WARNING, "left", message, run, reason, run=run, why=reason)
+
+    def explain_blocked(self, run: RunId, entries: int) -> str:
+        """Return why the saga cannot continue here at this journal length, or an empty string."""
+        blocked_at, reason = self._blocked.get(run, (0, ""))
+        return reason if blocked_at == entries else ""
+
+    @property
+    def has_waiters(self) -> bool:
+        """True if a caller in this process waits for a saga to end."""
+        return bool(self._waiting)
+
+    async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
+        """Wait up to `seconds` for a locally driven saga to end. Return None on timeout."""
+        if self._stop_error is not None:
+            raise self._stop_error
+        waiter: asyncio.Future[SagaFinished | None] = asyncio.get_running_loop().create_future()
+        waiters = self._waiting.setdefault(run, [])
+        waiters.append(waiter)
+
+        def give_up() -> None:
+            if not waiter.done():
+                waiter.set_result(None)
+
+        try:
+            return await wait_with_timeout(waiter, seconds, give_up)
+        finally:
+            waiters.remove(waiter)
+            if not waiters and self._waiting.get(run) is waiters:
+                del self._waiting[run]
+
+    # Sagas of other processes.
+
+    async def _scan_loop(self) -> None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            started_at, self._liveness_wait = clock(), 0.0
+            try:
+                await self._scan()
+            except Exception as error:  # perhaps a thread shortage; the next scan retries
+                is_expected = isinstance(error, LogUnavailable)
+                reason = (
+                    str(error)
+                    if is_expected
+                    else f"{describe_error_type(error)} at {format_traceback_locations(error)}"
+                )
+                message = "cannot scan sagas now: %s"
+                log_event(logger, logging.WARNING, "not-looked", message, reason, error=reason)
+            scan_seconds = clock() - started_at - self._liveness_wait
+            delay = next_poll_delay(scan_seconds, self.engine.settings.sweep_interval)
+            await wait_for_member_failure(
+                self.engine.live_member_ids, self._alive, delay * random.uniform(0.5, 1.0)
+            )
+
+    async def _event_poll_loop(self) -> None:
+        """Poll the journals of sagas that wait for events, so that they resume promptly."""
+        clock = asyncio.get_running_loop().time
+        delay = EVENT_POLL_INTERVAL
+        while True:
+            await asyncio.sleep(delay)
+            waiting = {
+                run: driver.machine.next_entry
+                for run, driver in self.drivers.items()
+                if driver.machine.awaits_events
+            }
+            started_at = clock()
+            with suppress(LogUnavailable):  # the scan loop reports outages
+                grown = await self.journal.grown(waiting) if waiting else ()
+                delay = next_poll_delay(clock() - started_at, EVENT_POLL_INTERVAL)
+                checks = [self.drivers[run].poll_journal() for run in grown if run in self.drivers]
+                await asyncio.gather(*checks)
+
+    async def _scan(self) -> None:
+        """Scan unfinished sagas: read operators' entries, and take over those without an owner."""
+        previously_alive, idle_sagas = self._alive, list[SagaRun]()
+        driven, to_retake = list(self.drivers.values()), set(self._to_retake)
+        seen: set[RunId] = set()
+        after: RunId | None = None
+        while True:
+            page = await self.journal.sagas(after, PAGE_SIZE)
+            alive = self.engine.known_members
+            if any(saga_run.start.run not in self.drivers for saga_run in page.runs):
+                alive = (
+                    await self._list_members()
+                )  # after the read, so that a new member is not presumed dead
+            if after is None:
+                self._alive = set(alive)
+            # The first scan may come after all other members have died.
+            member_died = not previously_alive or bool(previously_alive - alive.keys())
+            seen.update(saga_run.start.run for saga_run in page.runs)
+            # Each member scans in a different order, which reduces contention for takeovers.
+            runs = sorted(page.runs, key=self._scan_order)
+            check = partial(
+                self._check_saga, alive=alive, member_died=member_died, idle_sagas=idle_sagas
+            )
+            await _run_in_batches(check, runs)
+            after = page.after
+            if after is None:
+                break
+        await _run_in_batches(self._take_over_if_unchanged, idle_sagas)
+        for driver in driven:
+            if driver.run not in seen:
+                await driver.poll_journal()  # another process has finished it
+        self._inactivity = {run: info for run, info in self._inactivity.items() if run in seen}
+        self._blocked = {run: info for run, info in self._blocked.items() if run in seen}
+        self._handed_over = {run: v for run, v in self._handed_over.items() if run in seen}
+        self._undecoded &= self._blocked.keys()
+        self._to_retake -= to_retake - seen - self.drivers.keys()
+
+    async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
+        """Return the live members. Waiting for their heartbeats does not count as scan time."""
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        try:
+            return await self.engine.read_members()
+        finally:
+            self._liveness_wait += clock() - started_at
+
+    def _scan_order(self, saga_run: SagaRun) -> int:
+        return hash((saga_run.start.run, self.engine.member))
+
+    async def _check_saga(
+        self,
+        saga_run: SagaRun,
+        *,
+        alive: Mapping[MemberId, Heartbeat],
+        member_died: bool,
+        idle_sagas: list[SagaRun],
+    ) -> None:
+        """Take over a saga if necessary. An idle one goes into `idle_sagas`, to be taken last."""
+        run = saga_run.start.run
+        driver = self.drivers.get(run)
+        if driver is not None:
+            if saga_run.entries > driver.machine.next_entry:
+                await driver.poll_journal()
+            return
+        if run in self._handed_over:
+            with suppress(ValueError):  # an unreadable journal is reported below
+                await self._release_if_owned(saga_run, *self._handed_over[run])
+        if self.engine.drain_state.current_order.drains:
+            return  # a draining process takes nothing over
+        if self.explain_blocked(run, saga_run.entries) and run not in self._undecoded:
+            return  # still blocked, since the journal is unchanged
+        try:
+            saga = self._definitions.functions.get(saga_run.start.definition)
+            if saga is None:
+                await self._check_unknown_saga(saga_run, alive)
+            elif await self._should_take_over(saga_run, alive, member_died=member_died):
+                service = read_start_record(saga_run.start).service
+                if service and (reason := self._services.explain_foreign(service, saga)):
+                    self._warn_if_foreign(service, saga_run, reason)
+                    return
+                entries = await read_entries(self.journal, run)
+                state = SagaJournalState.from_entries(entries)
+                if len(entries) != saga_run.entries:
+                    return  # another process is working on it
+                if (
+                    state.idle is not None
+                    and (state.idle.until_ms or inf) > self.engine.clock.now_ms()
+                ):
+                    idle_sagas.append(saga_run)
+                else:
+                    self._take_over(saga_run, entries, state)
+        except ValueError as error:  # damaged or too new; continue with the other sagas
+            self._mark_blocked(run, saga_run.entries, str(error))
+            if isinstance(error, PayloadCodecError) and self.engine.payloads.codec is not None:
+                self._undecoded.add(run)
+
+    async def _check_unknown_saga(
+        self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat]
+    ) -> None:
+        """Warn about a saga whose function is unknown here, if no other service continues it."""
+        if not await self._should_take_over(saga_run, alive, member_died=False):
+            return
+        inactivity = self._inactivity[saga_run.start.run]
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        is_parked = (
+            saga_run.entries and not inactivity.owner
+        )  # its own service has already reported that
+        if inactive_seconds > ORPHAN_WARNING_DELAY and not is_parked:
+            name = saga_run.start.definition
+            reason = (
+                f"no process has continued it for {inactive_seconds:.0f} s, and this "
+                "process has no saga "
+                f"{name}; if that was renamed, use @sagas.saga(name={name!r})"
+            )
+            self._mark_blocked(saga_run.start.run, saga_run.entries, reason)
+
+    def _warn_if_foreign(self, service: ServiceIdentity, saga_run: SagaRun, reason: str) -> None:
+        """Warn once if another service does not continue its saga. Later scans check it again."""
+        run, inactivity = saga_run.start.run, self._inactivity[saga_run.start.run]
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        is_parked = saga_run.entries and not inactivity.owner
+        if inactive_seconds > FOREIGN_WARNING_DELAY and not is_parked and not inactivity.has_warned:
+            inactivity.has_warned = True
+            message = (
+                "saga run %s waits for its own service, %s, and this process is of another one: %s"
+            )
+            fields = {"run": run, "service": service.display_name, "why": reason}
+            log_event(logger, logging.WARNING, "foreign", message, *fields.values(), **fields)
+
+    async def _take_over_if_unchanged(self, saga_run: SagaRun) -> None:
+        entries = await read_entries(self.journal, saga_run.start.run)
+        if len(entries) == saga_run.entries:
+            self._take_over(saga_run, entries, SagaJournalState.from_entries(entries))
+
+    def _take_over(
+        self, saga_run: SagaRun, entries: list[JournalEntry], state: SagaJournalState
+    ) -> None:
+        """Drive a saga, unless it needs a step or a value that this process does not define."""
+        steps = {step.started.name for step in state.steps_to_undo()}
+        missing = steps - self._definitions.steps.keys()
+        if missing:
+            reason = f"this process has no step {', '.join(sorted(missing))}"
+            self._mark_blocked(saga_run.start.run, len(entries), reason)
+        elif reason := explain_newer_step(state, self._definitions.steps):
+            self._mark_blocked(saga_run.start.run, len(entries), reason)
+        else:
+            self.drive(saga_run, entries)
+
+    async def _release_if_owned(self, saga_run: SagaRun, checked: int, reason: str) -> None:
+        """Release a saga that needs newer code, since others wait a long time for a live owner."""
+        run = saga_run.start.run
+        if checked == saga_run.entries:
+            return
+        entries = await read_entries(self.journal, run)
+        if _find_owner(entries)[0] != self.engine.member:
+            self._handed_over[run] = len(entries), reason
+        elif await release_ownership(self.journal, run, len(entries), self.clock.now_ms()):
+            self._handed_over[run] = self._blocked[run] = len(entries) + 1, reason
+
+    async def _should_take_over(
+        self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat], *, member_died: bool
+    ) -> bool:
+        """Return whether the saga's owner is dead or has been inactive for too long."""
+        now = asyncio.get_running_loop().time()
+        inactivity = self._inactivity.get(saga_run.start.run)
+        if inactivity is None or inactivity.entries != saga_run.entries:
+            inactivity = self._inactivity[saga_run.start.run] = JournalInactivity(
+                saga_run.entries, now
+            )
+            if not member_died or not saga_run.entries:
+                return False  # the journal is read only once it has stopped growing
+        if saga_run.start.run in self._to_retake:
+            return True
+        if inactivity.owner is None:
+            try:
+                inactivity.owner, owners = _find_owner(
+                    await read_entries(self.journal, saga_run.start.run)
+                )
+            except PayloadCodecError:
+                outline = await read_outline(self.journal, saga_run.start.run)
+                inactivity.owner, owners = (
+                    MemberId("" if outline.is_parked else outline.owner or ""),
+                    1,
+                )
+            doublings = min(owners, MAX_DOUBLINGS)
+            inactivity.takeover_timeout = (
+                INITIAL_TAKEOVER_TIMEOUT * 2.0**doublings * random.uniform(0.5, 1.0)
+            )
+        return inactivity.owner not in alive or now - inactivity.since > inactivity.takeover_timeout
+
+    async def _purge_loop(self) -> None:
+        rounds_to_skip = 0
+        while True:
+            await asyncio.sleep(PURGE_INTERVAL * random.uniform(0.5, 1.5))
+            try:
+                result = await purge_sagas(self._coordinator, self.journal, build_tombstone)
+                rounds_to_skip -= 1
+                if result.sagas and rounds_to_skip < 0:
+                    is_used = await release_ended_saga_locks(self.engine.log)
+                    rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
+            except LogUnavailable as error:
+                message = "purging ended sagas failed and will be retried: %s"
+                log_event(
+                    logger, logging.WARNING, "not-forgotten", message, error, error=str(error)
+                )
+                continue
+            for name, reason in result.errors.items():
+                message = "%s still has barrier rows of purged sagas: %s"
+                log_event(
+                    logger, logging.WARNING, "rows-left", message, name, reason, participant=name
+                )
+
+
+async def _run_in_batches(
+    check: Callable[[SagaRun], Coroutine[Any, Any, None]], runs: Sequence[SagaRun]
+) -> None:
+    """Check sagas in concurrent batches, which a loaded log serves as fast as a single read."""
+    for first in range(0, len(runs), SCAN_CONCURRENCY):
+        checks = [check(saga_run) for saga_run in runs[first : first + SCAN_CONCURRENCY]]
+        for error in await asyncio.gather(*checks, return_exceptions=True):
+            if error is not None:
+                raise error
+
+
+def next_poll_delay(seconds: float, interval: float) -> float:
+    """Return the delay before the next poll, given that the last one took `seconds`.
+
+    A scan reads every unfinished saga. With many thousands of sleeping sagas it gets slow, and must
+    not take up all of the process's time.
+    """
+    return max(interval, min(seconds * POLL_DELAY_FACTOR, MAX_POLL_DELAY))
+
+
+def _find_owner(entries: Iterable[JournalEntry]) -> tuple[MemberId, int]:
+    """Return the current owner, which is empty while parked, and the number of owners so far."""
+    owner, owners = MemberId(""), 0
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, OwnerChanged):
+                owner, owners = event.member, owners + 1
+            elif isinstance(event, SagaParked) and event.step is None:
+                owner = MemberId("")
+    return owner, owners

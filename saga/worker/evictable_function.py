@@ -1,0 +1,119 @@
+"""A saga function's execution that can be evicted from memory while it waits.
+
+When it has to continue, it is replayed from the start with the same responses, as it would be in
+another process.
+"""
+
+from __future__ import annotations
+
+from contextvars import Context
+from typing import Any
+
+from msgspec.structs import replace
+
+from syncpoint.coordinator.errors import ProtocolError, TransactionError
+from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted
+
+from ..core.commands import EventDelivered, FunctionOutcome, SagaCommand
+from ..core.event_delivery import with_outcome
+from ..core.events import ResumeFunction, StartFunction
+from ..definition.saga import SagaFunction
+from ..replay.context_variables import SagaContext
+from ..replay.runner import FunctionRunner
+from . import suspended
+from .thread_pool import SagaThreadPool
+
+MAX_SHORTAGE_RETRIES = 10
+"""After this many consecutive shortages, the function itself is taken to be their cause."""
+
+
+class EvictableFunction:
+    """A saga function's execution and its past responses. `outcome` is set once it ends."""
+
+    def __init__(
+        self,
+        saga: SagaFunction[..., Any, Any],
+        arguments: bytes,
+        run: RunId,
+        threads: SagaThreadPool,
+        context: SagaContext | None = None,
+    ) -> None:
+        self.outcome: FunctionOutcome | None = None
+        self.failures = 0
+        """The number of consecutive resource shortages."""
+        self._saga = saga
+        self._arguments = arguments
+        self._run_id = run
+        self._threads = threads
+        self._context = context
+        self._runner: FunctionRunner | None = None
+        self._history: list[StartFunction | ResumeFunction] = []
+
+    def activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
+        """Run the function until all its tasks wait, and return the commands that it issued.
+
+        After a temporary resource shortage is raised, call again later with the same action.
+
+        Raises:
+            TransactionError: The function cannot run in this process.
+        """
+        try:
+            commands = self._activate(action)
+        except ResourceExhausted:
+            self.evict()
+            self._threads.evict_all()
+            self.failures += 1
+            raise
+        except ProtocolError as error:
+            raise TransactionError(
+                f"{self._saga.display_name} took a different path when it was replayed "
+                "with the same "
+                f"results ({error}): read nondeterministic inputs, such as the time or random "
+                "numbers, in a step"
+            ) from error
+        self.failures = 0
+        if self.outcome is None:
+            if isinstance(action, ResumeFunction) and isinstance(action.response, EventDelivered):
+                action = replace(action, response=with_outcome(action.response, commands))
+            self._history.append(action)
+        else:
+            self.drop()
+        return commands
+
+    def evict(self) -> None:
+        """Release the function's thread and memory until its next activation."""
+        runner, self._runner = self._runner, None
+        self._threads.release(self)
+        suspended.unregister(self)
+        if runner is not None and runner.outcome is None:
+            Context().run(runner.drop)
+
+    def drop(self) -> None:
+        """Abandon the execution permanently."""
+        self.evict()
+        self._history.clear()
+
+    def _activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
+        if not self._saga.is_coroutine:
+            self._threads.reserve(self)
+        if self._runner is None:
+            # The loop methods that mypy reports as missing are added dynamically.
+            self._runner = FunctionRunner(  # type: ignore[abstract]
+                self._saga, self._arguments, self._run_id, self._context
+            )
+            suspended.register(self)
+            self._runner.can_retry_on_shortage = self.failures < MAX_SHORTAGE_RETRIES
+            for previous in self._history:
+                self._deliver(self._runner, previous)
+        commands = self._deliver(self._runner, action)
+        self.outcome = self._runner.outcome
+        return commands
+
+    def _deliver(
+        self, runner: FunctionRunner, action: StartFunction | ResumeFunction
+    ) -> list[SagaCommand]:
+        # An empty context, so that a missing `await` is not attributed to the saga's caller.
+        if isinstance(action, StartFunction):
+            return Context().run(runner.start, action.clock_ms)
+        return Context().run(runner.resume, action.key, action.response, action.clock_ms)

@@ -1,0 +1,432 @@
+"""Execute steps and compensations according to their mode, and fence attempts in progress.
+
+Any exception from a function becomes an outcome. An outage of the log or of a participant says
+nothing about the step, and does not use up an attempt.
+
+Recognize errors caused by the network or by a temporarily busy or unavailable server.
+
+Such an error says nothing about the request itself, so the step is retried before the saga is
+compensated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import random
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from syncpoint.coordinator.barrier import (
+    BarrierProvider,
+    BarrierRow,
+    BarrierStore,
+    OperationAlreadyFinished,
+)
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LogUnavailable,
+    OutcomeUnknown,
+    PayloadCodecError,
+    TransactionAborted,
+    TransactionError,
+)
+from syncpoint.coordinator.log.journal import step_claim
+from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.exhaustion import is_resource_exhaustion
+from syncpoint.coordinator.runtime.log_setup import (
+    format_traceback_locations,
+    log_event,
+    retry_level,
+)
+from syncpoint.coordinator.transaction.decorator import is_retryable, walk_causes
+
+from ..core.events import CallCompleted, CallDeferred, CallStep, FenceStep
+from ..core.model import DeclaredError, OperationKind, StepMode, StepResult
+from ..definition.options import NETWORK_ATTEMPTS
+from ..definition.registry import SagaRegistry
+from ..definition.signature import UserFunction
+from ..definition.step import StepFunction
+from ..serialization.exceptions import to_step_failure
+from .clock import WorkerClock
+from .format_marker import MarkerWriter
+from .step_context import NULL_RESULT, AttemptTimeout, NeverAwaited, StepContext
+from .thread_pool import SagaThreadPool, StepThread
+from .transactional_step import TransactionalOperation
+
+_ERRNOS = {
+    getattr(errno, name)
+    for name in ("ENETDOWN", "ENETUNREACH", "EHOSTDOWN", "EHOSTUNREACH", "ENETRESET")
+    if hasattr(errno, name)
+}
+_ERROR_CLASSES = (
+    *(ConnectionError, TimeoutError, socket.gaierror, asyncio.IncompleteReadError),
+    *(ssl.SSLEOFError, ssl.SSLZeroReturnError),
+)
+_ERROR_CLASS_NAMES = {
+    "TransportError",  # httpx
+    "ClientConnectionError",  # aiohttp
+    "ClientPayloadError",
+    "ConnectionError",  # requests, redis, botocore
+    "Timeout",
+    "TimeoutError",
+    "ChunkedEncodingError",
+    "IncompleteRead",  # http.client
+    "APIConnectionError",  # clients of payment providers
+    "OperationalError",  # databases
+}
+_RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
+"""HTTP statuses that indicate a temporary condition."""
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Return whether the error, or one of its causes, is a transient network error."""
+    return any(map(_matches, walk_causes(error)))
+
+
+def _matches(error: BaseException) -> bool:
+    if isinstance(error, _ERROR_CLASSES) or (isinstance(error, OSError) and error.errno in _ERRNOS):
+        return True
+    classes = type(error).__mro__
+    if any(cls.__name__ in _ERROR_CLASS_NAMES and cls.__module__ != "sqlite3" for cls in classes):
+        return True
+    return _get_http_status(error) in _RETRYABLE_STATUSES
+
+
+def _get_http_status(error: BaseException) -> object:
+    """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
+    response = getattr(error, "response", error)
+    for name in ("status_code", "status", "code"):
+        status = getattr(response, name, None)
+        if type(status) is int:
+            return status
+    return None
+
+
+logger = logging.getLogger("syncpoint.sagas")
+
+MAX_BACKOFF = 30.0
+"""Maximum seconds between two attempts of a step or of a compensation."""
+
+MAX_DOUBLINGS = 100
+"""Bounds the backoff exponent, since a step that fails for days does so thousands of times."""
+
+MAX_SHORTAGE_RETRIES = 10
+"""After this many failures, which take minutes, a resource shortage is an ordinary failure."""
+
+
+class StepUnavailable(Exception):
+    """This process lacks a definition that matches the recorded step. Another one may have it."""
+
+
+class ResultNotRecorded(TransactionError):
+    """A step's result does not match its annotation, or is too large."""
+
+
+_PERMANENT_ERRORS = (ResultNotRecorded, NeverAwaited)
+"""Errors that would recur at every retry."""
+
+
+class StepExecutor:
+    """Executes the steps and compensations of all sagas of one open coordinator."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        definitions: SagaRegistry,
+        threads: SagaThreadPool,
+        clock: WorkerClock,
+    ) -> None:
+        self._coordinator = coordinator
+        self._definitions = definitions
+        self._threads = threads
+        self.clock = clock
+        self._in_threads: set[asyncio.Task[Any] | None] = set()
+
+    async def call(
+        self, run: RunId, call: CallStep, marker: MarkerWriter
+    ) -> CallCompleted | CallDeferred:
+        """Run one attempt, after the backoff and once a thread is free if one is needed.
+
+        The caller must provide a dedicated task and context. Raises `StepUnavailable`.
+        """
+        step = self._get_step(call)
+        if call.failures:
+            delay = backoff_delay(step.options.backoff, call.failures)
+            await self.clock.pause(random.uniform(delay / 2, delay))
+        if _get_function(call, step).is_coroutine:
+            return await self._attempt(run, call, step, None, marker)
+        worker = await self._threads.acquire_thread()
+        try:
+            return await self._attempt(run, call, step, worker, marker)
+        finally:
+            worker.dismiss()
+
+    async def _attempt(
+        self,
+        run: RunId,
+        call: CallStep,
+        step: StepFunction[..., Any, Any],
+        worker: StepThread | None,
+        marker: MarkerWriter,
+    ) -> CallCompleted | CallDeferred:
+        completed = partial(CallCompleted, call.started.step, call.operation)
+        context = _create_context(run, call, step)
+        context.coordinator, context.worker = self._coordinator, worker
+        context.marker = marker
+        try:
+            async with AttemptTimeout(self._get_timeout(call, step)) as context.timeout:
+                return completed(
+                    StepResult(await self._perform(call, step, context, worker)),
+                    self.clock.now_ms(),
+                )
+        except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
+            if call.operation is OperationKind.STEP and isinstance(error, step.errors.classes):
+                return completed(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
+            log_step_failure(run, call, error)
+            if is_resource_exhaustion(error) and (
+                call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
+            ):
+                return CallDeferred(call.started.step, call.operation)
+            counts = not (self._is_outage(error) or _is_transient(call, step, error))
+            is_final = isinstance(error, _PERMANENT_ERRORS)
+            return completed(to_step_failure(error), self.clock.now_ms(), counts, is_final)
+
+    def stop(self, task: asyncio.Task[None]) -> None:
+        """Cancel the task of a call, unless it is a plain step running in a thread.
+
+        A thread cannot be stopped, so it is awaited: work that it did after its compensation would
+        remain.
+        """
+        if task not in self._in_threads:
+            task.cancel()
+
+    async def fence(self, run: RunId, action: FenceStep) -> bytes | None:
+        """Fence an operation; return the result of the call that took effect, or None if none will.
+
+        Raises:
+            TransactionError: The log or the database did not respond. Retrying is safe.
+        """
+        step = action.started.step
+        if action.attempt is not None:
+            claim = step_claim(run, step, action.operation)
+            operation = TransactionalOperation(self._coordinator, claim)
+            committed = await operation.decide(action.attempt)
+            if committed is None:
+                return None
+            await operation.wait_for_branches(committed)
+            return committed.result
+        barriers = self._get_barriers(action.started.kind.resource)
+        result = await barriers.close(BarrierRow(run, step, action.operation))
+        return None if result is None else self._decode_barrier_result(result)
+
+    def _decode_barrier_result(self, stored: bytes) -> bytes:
+        return (
+            self._coordinator.payloads.decode(stored, "the result in a barrier row") or NULL_RESULT
+        )
+
+    def _get_step(self, call: CallStep) -> StepFunction[..., Any, Any]:
+        step = self._definitions.steps.get(call.started.name)
+        if step is None:
+            raise StepUnavailable(f"this process has no step {call.started.name}")
+        return step
+
+    def _get_timeout(self, call: CallStep, step: StepFunction[..., Any, Any]) -> float | None:
+        """Return the timeout of an attempt. Only a plain step can be without one."""
+        if step.options.timeout is None and call.started.kind.mode is not StepMode.PLAIN:
+            return self._coordinator.settings.timeout
+        return step.options.timeout
+
+    def _perform(
+        self,
+        call: CallStep,
+        step: StepFunction[..., Any, Any],
+        context: StepContext,
+        worker: StepThread | None,
+    ) -> Coroutine[Any, Any, bytes]:
+        """Return a coroutine that runs the operation and returns its encoded result."""
+        try:
+            if call.operation is OperationKind.STEP:
+                function = step.bind(call.started.arguments)
+            else:
+                function = step.bind_compensation(call.result, call.started.arguments)
+        except TransactionError as error:
+            raise StepUnavailable(str(error)) from error
+        body = _BoundFunction(function, worker, context)
+        context.activate()
+        match call.started.kind.mode:
+            case StepMode.PLAIN if worker is None:
+                return body.run()
+            case StepMode.PLAIN:
+                return self._run_in_thread(body)
+            case StepMode.BARRIER:
+                return self._run_with_barrier(call, context, body)
+            case StepMode.TRANSACTIONAL:
+                return self._run_in_transaction(call, context, body)
+
+    async def _run_in_thread(self, body: _BoundFunction) -> bytes:
+        task = asyncio.current_task()
+        self._in_threads.add(task)
+        try:
+            return await body.run()
+        finally:
+            self._in_threads.remove(task)
+
+    async def _run_with_barrier(
+        self, call: CallStep, context: StepContext, body: _BoundFunction
+    ) -> bytes:
+        timeout = self._get_timeout(call, self._get_step(call))
+        assert timeout is not None
+        barriers = self._get_barriers(call.started.kind.resource)
+        row = BarrierRow(context.run, context.step, context.operation)
+        context.open_barrier = await barriers.barrier(row, timeout=timeout)
+        try:
+            await body.run()
+        except OperationAlreadyFinished as repeat:
+            if repeat.result is None:
+                raise TransactionError(
+                    f"{context.name} has been fenced: it can no longer take effect"
+                ) from None
+            return self._decode_barrier_result(repeat.result)
+        if context.barrier_result is None:
+            raise ConfigurationError(
+                f"{context.name} opened no barrier, so it is not known whether it happened: do "
+                "its work in `async with sagas.barrier(connection) as row:`"
+            )
+        return context.barrier_result
+
+    async def _run_in_transaction(
+        self, call: CallStep, context: StepContext, body: _BoundFunction
+    ) -> bytes:
+        marker = context.marker
+        assert call.attempt is not None and marker is not None
+        claim = step_claim(context.run, context.step, context.operation)
+        operation, attempt = TransactionalOperation(self._coordinator, claim), call.attempt
+        timeout = self._coordinator.settings.timeout_max  # the call's own deadline is earlier
+        if body.worker is None:
+            async with operation.attempt(attempt, timeout=timeout) as transaction:
+                context.timeout.transaction = transaction
+                result = await body.run()
+                await marker.protect(result)
+                transaction.attach(result)
+            return result
+
+        def in_transaction() -> bytes:
+            with operation.attempt_blocking(attempt, timeout=timeout) as transaction:
+                context.timeout.transaction = transaction
+                result = body.call()
+                marker.protect_blocking(result)
+                transaction.attach(result)
+            return result
+
+        return await body.worker.call(in_transaction)
+
+    def _get_barriers(self, name: str) -> BarrierStore:
+        """Return a participant's barriers. Raises a retryable error if it is not yet reachable."""
+        participant: object = self._coordinator.engine().participants.get(name)
+        if isinstance(participant, BarrierProvider):
+            return participant.barriers
+        if participant is None and name in (
+            configured.name for configured in self._coordinator.participants
+        ):
+            raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
+        raise no_barriers_error(name)
+
+    def _is_outage(self, error: BaseException) -> bool:
+        outages = LogUnavailable, OutcomeUnknown, PayloadCodecError
+        if isinstance(error, outages) or is_retryable(error):
+            return True
+        participants = self._coordinator.engine().participants.values()
+        return any(
+            participant.barriers.is_outage(error)
+            for participant in participants
+            if isinstance(participant, BarrierProvider)
+        )
+
+
+def _is_transient(call: CallStep, step: StepFunction[..., Any, Any], error: BaseException) -> bool:
+    """Return whether this is a network error to retry for free, as for steps without `attempts`."""
+    uses_default_retries = call.operation is OperationKind.STEP and step.options.attempts is None
+    return uses_default_retries and call.failures + 1 < NETWORK_ATTEMPTS and is_network_error(error)
+
+
+def backoff_delay(backoff: float, failures: int) -> float:
+    """Return the maximum delay in seconds before the next attempt."""
+    return min(backoff * 2.0 ** min(failures - 1, MAX_DOUBLINGS), MAX_BACKOFF)
+
+
+def log_step_failure(run: RunId, call: CallStep, error: BaseException) -> None:
+    """Log a failed attempt without the exception's message, which may contain user data."""
+    message = "saga run %s: the %s of %s raised %s, failure number %d, at %s"
+    fields = {
+        "run": run,
+        "operation": str(call.operation),
+        "step": call.started.name,
+        "error": type(error).__name__,
+        "failures": call.failures + 1,
+        "place": format_traceback_locations(error),
+    }
+    log_event(logger, retry_level(call.failures + 1), "failed", message, *fields.values(), **fields)
+
+
+def no_barriers_error(name: str) -> ConfigurationError:
+    """Create the error for a step whose `barrier` is not a participant with barriers."""
+    return ConfigurationError(
+        f"{name} is not a database with barriers in this coordinator: list it in "
+        "Coordinator(participants=[...])"
+    )
+
+
+def _get_function(call: CallStep, step: StepFunction[..., Any, Any]) -> UserFunction:
+    """Return the function to call: the step or its compensation."""
+    return (
+        step
+        if call.operation is OperationKind.STEP or step.compensator is None
+        else step.compensator
+    )
+
+
+def _create_context(run: RunId, call: CallStep, step: StepFunction[..., Any, Any]) -> StepContext:
+    if call.operation is OperationKind.STEP:
+        return StepContext(run, call.started.step, call.operation, step.display_name, step.result)
+    name = f"the compensation of {step.display_name}"
+    return StepContext(run, call.started.step, call.operation, name, None)
+
+
+class _BoundFunction:
+    """A step or compensation bound to its arguments. A synchronous one has a `worker`."""
+
+    def __init__(
+        self, function: Callable[[], Any], worker: StepThread | None, context: StepContext
+    ) -> None:
+        self.worker = worker
+        self._function = function
+        self._context = context
+
+    async def run(self) -> bytes:
+        """Call the function on the event loop or in its thread, and return the encoded result."""
+        if self.worker is None:
+            return self._encode_result(await self._function())
+        return await self.worker.call(self.call)
+
+    def call(self) -> bytes:
+        """Call a synchronous function in the current thread, and return the encoded result."""
+        return self._encode_result(self._function())
+
+    def _encode_result(self, value: Any) -> bytes:
+        self._context.check_awaited(value)
+        self._context.has_returned = True
+        result = self._context.result
+        if result is None:
+            return NULL_RESULT
+        try:
+            return result.encode(value)
+        except TransactionError as error:
+            raise ResultNotRecorded(str(error)) from error

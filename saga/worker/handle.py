@@ -1,0 +1,325 @@
+"""The implementations of `Handle`, which turn a saga's outcome into a result or an exception."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from syncpoint.coordinator.errors import (
+    CompensationFailed,
+    ConfigurationError,
+    SagaCompensated,
+    StepFailed,
+    TransactionError,
+)
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from syncpoint.coordinator.values.stored import to_plain
+
+from ..core import interventions
+from ..core.interventions import InterventionResult
+from ..core.model import CompensationCause, SagaFinished, SagaState
+from ..core.service import ServiceResolver
+from ..core.state import SagaJournalState
+from ..core.timeline import Timeline, read_timeline
+from ..definition.registry import SagaRegistry
+from ..definition.saga import SagaFunction
+from ..handles import Handle
+from ..journal.retention import get_purged_outcome, read_start_record
+from ..journal.store import intervene, read_entries, resolve_saga_id
+from ..serialization.exceptions import format_declared_error
+from .engine import SagaEngine
+from .step_context import NULL_RESULT, current_step
+
+INITIAL_POLL_INTERVAL = 0.05
+MAX_POLL_INTERVAL = 1.0
+LOCAL_POLL_INTERVAL = 0.5
+"""For a locally driven saga, whose end is reported directly; the poll only detects parking."""
+
+_T = TypeVar("_T")
+
+
+class RunHandle:
+    """A `Handle` for one known run of a saga.
+
+    Args:
+        saga: The saga function, if this process defines it. Otherwise results are plain data.
+        caller_id: The id that the caller specified, if any.
+        saga_id: The id in the log.
+        transaction: The transaction whose commit starts the saga, if any.
+    """
+
+    def __init__(
+        self,
+        engine: Callable[[], SagaEngine],
+        definitions: SagaRegistry,
+        saga: SagaFunction[..., Any, Any] | None,
+        caller_id: str | None,
+        saga_id: str,
+        run: RunId,
+        transaction: GlobalTransaction | None = None,
+    ) -> None:
+        self._engine = engine
+        self._definitions = definitions
+        self._saga = saga
+        self._caller_id = caller_id or saga_id
+        self._id = saga_id
+        self._run = run
+        self._transaction = transaction
+
+    def __repr__(self) -> str:
+        return f"<saga {self._id}>"
+
+    @property
+    def id(self) -> str:
+        return self._caller_id
+
+    async def result(self) -> Any:
+        self._check_outside_start_transaction()
+        step = current_step()
+        if step is None or step.worker is None:
+            return await self._wait_for_result()
+        async with step.worker.without_slot():
+            return await self._wait_for_result()
+
+    async def _wait_for_result(self) -> Any:
+        interval, polled = INITIAL_POLL_INTERVAL, SagaJournalState()
+        while True:
+            engine = self._engine()
+            is_local = self._run in engine.drivers
+            done = await engine.wait_for_outcome(
+                self._run, LOCAL_POLL_INTERVAL if is_local else interval
+            )
+            if done is not None:
+                return self._return_or_raise(done)
+            driver = engine.drivers.get(self._run)
+            if driver is None:
+                polled = await self._read_state(polled)
+            state = polled if driver is None else driver.machine.journal_state
+            if state.done is not None:
+                return self._return_or_raise(state.done)
+            is_durable = driver is None or driver.machine.is_written
+            if is_durable and state.state is SagaState.FAILED_TO_COMPENSATE:
+                remaining = [
+                    f"{step.started.name} is parked"
+                    for step in state.steps_to_undo()
+                    if step.is_parked
+                ]
+                raise self._compensation_error(
+                    state.cause, (*remaining, *state.children.blocked.values())
+                )
+            reason = engine.explain_blocked(self._run, polled.entries) if driver is None else ""
+            if reason or (driver is None and self._saga is None and polled.parked):
+                raise self._blocked_error(
+                    f"it is parked, {polled.parked}" if polled.parked else reason
+                )
+            interval = min(interval * 2, MAX_POLL_INTERVAL)
+
+    async def status(self) -> SagaState:
+        self._check_outside_start_transaction()
+        return (await self._read_state()).state
+
+    async def doing(self) -> list[str]:
+        timeline = await self._timeline()
+        return [f"needs an operator: {timeline.parked}"] if timeline.parked else timeline.doing()
+
+    async def progress(self) -> Any:
+        return (await self._timeline()).progress
+
+    async def _timeline(self) -> Timeline:
+        self._check_outside_start_transaction()
+        return read_timeline(await read_entries(self._engine().journal, self._run))
+
+    async def cancel(self, reason: str) -> None:
+        if not isinstance(reason, str) or not reason.strip():
+            raise ConfigurationError(f"cancel({reason!r:.80}): say why: the reason is recorded")
+        self._check_outside_start_transaction()
+
+        def judge(state: SagaJournalState) -> InterventionResult:
+            action = interventions.compensate if state.parked else interventions.cancel
+            return action(state, "its caller", reason)
+
+        engine = self._engine()
+        result = await intervene(engine.journal, self._id, judge, engine.clock.now_ms)
+        if result is None:
+            raise self._purged_error()
+        if result.is_rejected:
+            raise TransactionError(f"saga {self._id} {result.message}")
+        driver = engine.drivers.get(self._run)
+        if driver is not None:
+            await driver.poll_journal()
+
+    def _check_outside_start_transaction(self) -> None:
+        if self._transaction is not None and active_transaction() is self._transaction:
+            raise TransactionError(
+                f"saga {self._id} begins when this transaction has committed: ask for its result "
+                "and its status outside"
+            )
+
+    async def _read_state(self, known: SagaJournalState | None = None) -> SagaJournalState:
+        """Read the saga's state, continuing from `known` if given."""
+        journal = self._engine().journal
+        run: SagaRun | None = await journal.find_saga(self._id)
+        if run is None or run.start.run != self._run:
+            return await self._read_purged_state(journal)
+        state = known or SagaJournalState()
+        if run.entries > state.entries:
+            state.apply_entries(await read_entries(journal, self._run, state.entries))
+        return state
+
+    async def _read_purged_state(self, journal: Journal) -> SagaJournalState:
+        """Return the final state of a saga whose journal has been purged."""
+        run = await journal.forgotten_saga(self._id)
+        if run is None or run.start.run != self._run:
+            raise self._purged_error()
+        state = SagaJournalState()
+        state.done = get_purged_outcome(run)
+        return state
+
+    def _check_returns_none(self) -> None:
+        """Raise `TransactionError` for a purged result, unless the function returns None anyway."""
+        if self._saga is None or self._saga.resolve_hints()["return"] not in (None, type(None)):
+            raise TransactionError(
+                f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
+                "result was kept for saga_retention: keep it yourself, or raise that setting"
+            )
+
+    def _blocked_error(self, reason: str) -> TransactionError:
+        return TransactionError(
+            f"saga {self._id} cannot continue in this process: {reason}. `syncpoint sagas show "
+            f"{self._id}` lists the options; then ask for its result again"
+        )
+
+    def _purged_error(self) -> TransactionError:
+        return TransactionError(
+            f"the log has no saga {self._id} of this call any more: it ended longer ago than "
+            "saga_retention, or the transaction that was to start it aborted"
+        )
+
+    # Converting the outcome.
+
+    def _return_or_raise(self, done: SagaFinished) -> Any:
+        if done.state is SagaState.COMPLETED:
+            if not done.result:
+                self._check_returns_none()
+            if self._saga is None:
+                return to_plain(done.result)
+            return self._saga.result.decode(done.result or NULL_RESULT, ignore_unknown=True)
+        if done.state is SagaState.COMPENSATED:
+            cause = self._rebuild_exception(done.cause)
+            raise SagaCompensated(self._id, _format_cause(done.cause)) from cause
+        remaining = [
+            f"{skipped.step} was skipped by {skipped.by}: {skipped.reason}"
+            for skipped in done.skipped
+        ]
+        raise self._compensation_error(done.cause, tuple(remaining))
+
+    def _compensation_error(
+        self, cause: CompensationCause | None, remaining: tuple[str, ...]
+    ) -> CompensationFailed:
+        error = CompensationFailed(self._id, _format_cause(cause), remaining)
+        error.__cause__ = self._rebuild_exception(cause)
+        return error
+
+    def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
+        """Return the exception that caused compensation, as its own class if a step declares it."""
+        if cause is None:
+            return None
+        step = self._definitions.steps.get(cause.step)
+        if step is not None:
+            return step.errors.decode(cause.value)
+        if not cause.error:  # a declared error, of a step that this process does not have
+            name, _, text = format_declared_error(cause.value).partition(": ")
+            return StepFailed(name, text)
+        return StepFailed(cause.error, cause.message)
+
+
+def _format_cause(cause: CompensationCause | None) -> str:
+    if cause is None:
+        return "its reason is not known"
+    if not cause.error:
+        return format_declared_error(cause.value)
+    return f"{cause.error}: {cause.message}" if cause.message else cause.error
+
+
+class BlockingHandleAdapter:
+    """A `BlockingHandle` that runs a handle's methods on the coordinator's loop through `wait`."""
+
+    def __init__(
+        self, handle: Handle[Any], wait: Callable[[Coroutine[Any, Any, Any]], Any]
+    ) -> None:
+        self._handle = handle
+        self._wait = wait
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    @property
+    def id(self) -> str:
+        return self._handle.id
+
+    def result(self) -> Any:
+        return self._wait(self._handle.result())
+
+    def status(self) -> SagaState:
+        status: SagaState = self._wait(self._handle.status())
+        return status
+
+    def doing(self) -> list[str]:
+        return self._wait(self._handle.doing())  # type: ignore[no-any-return]
+
+    def progress(self) -> Any:
+        return self._wait(self._handle.progress())
+
+    def cancel(self, reason: str) -> None:
+        self._wait(self._handle.cancel(reason))
+
+
+class LookupHandle:
+    """A `Handle` for a saga known only by its id. Each call looks the run up in the log."""
+
+    def __init__(
+        self,
+        engine: Callable[[], SagaEngine],
+        definitions: SagaRegistry,
+        services: ServiceResolver,
+        saga_id: str,
+    ) -> None:
+        self._engine = engine
+        self._definitions = definitions
+        self._services = services
+        self._id = saga_id
+
+    def __repr__(self) -> str:
+        return f"<saga {self._id}>"
+
+    @property
+    def id(self) -> str:
+        return self._id
+
+    async def result(self) -> Any:
+        return await (await self._resolve()).result()
+
+    async def status(self) -> SagaState:
+        return await (await self._resolve()).status()
+
+    async def doing(self) -> list[str]:
+        return await (await self._resolve()).doing()
+
+    async def progress(self) -> Any:
+        return await (await self._resolve()).progress()
+
+    async def cancel(self, reason: str) -> None:
+        await (await self._resolve()).cancel(reason)
+
+    async def _resolve(self) -> RunHandle:
+        """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
+        start = (await resolve_saga_id(self._engine().journal, self._id, self._services.name)).start
+        saga = self._definitions.functions.get(start.definition)
+        if saga is not None and self._services.explain_foreign(
+            read_start_record(start).service, saga
+        ):
+            saga = None  # another service's function with the same name
+        return RunHandle(self._engine, self._definitions, saga, self._id, start.saga, start.run)

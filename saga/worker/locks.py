@@ -1,0 +1,98 @@
+"""Locks that a saga holds from the step that acquires them until its end, across crashes.
+
+The holder is the run, and its journal shows whether it is still active. The locks therefore need no
+renewal or timely release, and pass to any process that takes the saga over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
+
+import msgspec
+
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.errors import LockLost
+from syncpoint.coordinator.locks import acquire, rules
+from syncpoint.coordinator.log.base import PAGE_SIZE, PERMANENT_TIMEOUT_MS, Log
+from syncpoint.coordinator.model import LOCKS, HeldLock, RunId
+
+from .step_context import current_coordinator
+
+
+class SagaLock(msgspec.Struct, frozen=True):
+    """The result of `await sagas.lock(...)`. Pass it to the steps that work under the lock.
+
+    There it is used like any other lock, for example in `connection(lock=lock)`.
+    """
+
+    held: tuple[HeldLock, ...]
+    guards_all: ClassVar[bool] = False
+    ttl_ms: ClassVar[None] = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The locked names."""
+        return tuple(lock.name for lock in self.held)
+
+    @property
+    def tokens(self) -> Mapping[str, int]:
+        """The fencing token of each name, which is greater than that of every previous holder."""
+        return {lock.name: lock.token for lock in self.held}
+
+    @property
+    def coordinator(self) -> Any:
+        """The coordinator of the running step."""
+        return current_coordinator()
+
+    def lose(self, name: str, reason: str) -> LockLost:
+        """Create the error for a lock that turned out to have another holder.
+
+        Args:
+            name: The name of the lost lock.
+            reason: How the loss was detected.
+
+        Returns:
+            The exception to raise.
+        """
+        return LockLost(name, reason)
+
+
+async def acquire_locks(
+    engine: TransactionEngine, run: RunId, names: Sequence[str], wait: float
+) -> SagaLock:
+    """Acquire locks for a run, which may already hold them. Raises `LockTimeout`."""
+    deadline, held, new = engine.loop.time() + wait, [], []
+    try:
+        for name in rules.check_names(names):
+            acquisition = acquire.LockAcquisition(
+                engine, name, rules.run_to_holder(run), PERMANENT_TIMEOUT_MS
+            )
+            holder = await acquisition.acquire(deadline)
+            held.append(HeldLock(name, holder.transaction))
+            if acquisition.is_new:
+                new.append((name, holder))
+    except BaseException:
+        for name, holder in new:
+            acquire.run_in_background(acquire.release(engine, name, holder))
+        raise
+    return SagaLock(tuple(held))
+
+
+async def release_ended_saga_locks(log: Log) -> bool:
+    """Release the locks of ended sagas, so that the log may purge their names.
+
+    Returns True if any saga, ended or not, held a lock.
+    """
+    after, is_used = "", False
+    while True:
+        page = await log.attempts(LOCKS, after, PAGE_SIZE)
+        for name, held in page.items():
+            run = rules.holder_to_run(held.member)
+            if run is not None and held.timeout_ms:
+                is_used = True
+                if not await acquire.is_saga_unfinished(log, run):
+                    await acquire.try_release(log, name, held)
+        if len(page) < PAGE_SIZE:
+            return is_used
+        after = list(page)[-1]

@@ -1,0 +1,358 @@
+"""The context of the running step or compensation, and the API that its code can use.
+
+Like the current transaction, it is stored in a context variable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from contextvars import ContextVar
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from syncpoint.coordinator.barrier import Barrier, BarrierEffect
+from syncpoint.coordinator.engine.engine import exempt_from_drain
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime import asyncio_compat
+from syncpoint.coordinator.transaction import unawaited
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.timeout_cause import describe_traceback
+
+from ..core.model import OperationKind, StepId
+from ..serialization.values import RecordedValueCodec
+from .format_marker import MarkerWriter
+from .thread_pool import StepThread
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+
+class AttemptTimeout:
+    """Like `asyncio.timeout`, but the `TimeoutError` names what the attempt was waiting for.
+
+    `seconds` is None for no timeout.
+    """
+
+    def __init__(self, seconds: float | None) -> None:
+        self.transaction: GlobalTransaction | None = None
+        """The step's transaction, once it has started."""
+        self._seconds = seconds
+        self._timeout: asyncio.Timeout | None = None
+        self._timer_handle: asyncio.TimerHandle | None = None
+
+    async def __aenter__(self) -> AttemptTimeout:
+        self._timeout = timeout = asyncio.Timeout(None)
+        await timeout.__aenter__()
+        if self._seconds is not None:
+            loop = asyncio.get_running_loop()
+            self._timer_handle = loop.call_later(self._seconds, self._diagnose_and_expire)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        timeout, self._timeout = self._timeout, None
+        assert timeout is not None
+        if self._timer_handle is not None:
+            self._timer_handle.cancel()
+        try:
+            await timeout.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            waits = self.transaction.waits if self.transaction is not None else ()
+            waits = waits or (describe_traceback(error) if error is not None else ())
+            message = ": ".join(filter(None, (f"it took longer than {self._seconds:g} s", *waits)))
+            raise TimeoutError(message) from error
+
+    def _diagnose_and_expire(self) -> None:
+        if self.transaction is None:
+            self._expire()
+        else:
+            self.transaction.look_for_waits().add_done_callback(self._expire)
+
+    def _expire(self, _: object = None) -> None:
+        if self._timeout is not None:
+            self._timeout.reschedule(asyncio.get_running_loop().time())
+
+
+NULL_RESULT = b"null"
+"""The encoded form of a None result."""
+
+_step_context: ContextVar[StepContext | None] = ContextVar("syncpoint_step", default=None)
+
+
+class NeverAwaited(TransactionError):
+    """A step or compensation called a coroutine function without `await`, so it never ran."""
+
+
+class StepContext:
+    """The context of one attempt of a step or of its compensation.
+
+    `name` is used in messages. `result` is the codec of the step's result; None for a compensation.
+    """
+
+    def __init__(
+        self,
+        run: RunId,
+        step: StepId,
+        operation: OperationKind,
+        name: str,
+        result: RecordedValueCodec | None,
+    ) -> None:
+        self.run = run
+        self.step = step
+        self.operation = operation
+        self.name = name
+        self.result = result
+        self.barrier_result: bytes | None = None
+        """The result stored in the barrier row, once the block has committed."""
+        self.open_barrier: Callable[[Any], Barrier] | None = None
+        """Opens the barrier on a connection; None for a step without one."""
+        self.timeout = AttemptTimeout(None)
+        self.coordinator: Any = None
+        """The coordinator whose participants the step uses."""
+        self.worker: StepThread | None = None
+        """The thread of a synchronous function."""
+        self.marker: MarkerWriter | None = None
+        self.has_returned = False
+        self.has_entered_barrier = False
+        self.missing_await = ""
+        """Describes the first call without `await`, with its location."""
+
+    def activate(self) -> None:
+        """Make this the context of the calling task and of the tasks that it creates."""
+        _step_context.set(self)
+        exempt_from_drain()  # exempt from draining, which would fail the step needlessly
+
+    def check_awaited(self, returned: object = None) -> None:
+        """Raise `NeverAwaited` if a call was not awaited or `returned` is a coroutine."""
+        if inspect.iscoroutine(returned):
+            returned.close()
+            self.missing_await = f"{self.name} returned {returned.__qualname__}() without `await`"
+        if self.missing_await:
+            raise NeverAwaited(self.missing_await)
+
+    def key(self, operation: OperationKind) -> str:
+        return f"{self.run}/{self.step}/{operation}"
+
+
+def _note_missing_await(description: str) -> None:
+    context = _step_context.get()
+    if context is not None:
+        context.missing_await = context.missing_await or description
+
+
+unawaited.add_listener(_note_missing_await)
+
+
+def idempotency_key() -> str:
+    """Get the idempotency key of the running step or compensation.
+
+    Pass it to the services that the step calls, so that they execute a repeated request only once.
+
+    Returns:
+        A key that is the same for every attempt and is used nowhere else.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+    """
+    context = _require_step("idempotency_key")
+    return context.key(context.operation)
+
+
+def step_key() -> str:
+    """Get, in a compensation, the idempotency key that its step used.
+
+    If the step's result is `Unknown`, undo only what was done with this key.
+
+    Returns:
+        The step's `idempotency_key`.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+    """
+    return _require_step("step_key").key(OperationKind.STEP)
+
+
+def current_step() -> StepContext | None:
+    """Return the step or compensation that the calling task or thread runs, if any."""
+    return _step_context.get()
+
+
+def current_coordinator() -> Any:
+    """Return the running step's coordinator. Raises `TransactionError` outside a step."""
+    return _require_step("lock").coordinator
+
+
+def current_run() -> RunId:
+    """Return the run of the running step's saga. Raises `TransactionError` outside a step."""
+    return _require_step("lock").run
+
+
+def reject_unnamed_saga_in_step(saga: str) -> None:
+    """Raise `ConfigurationError` if called in a step, for a saga that has no id and no transaction.
+
+    A retry of the step would start a second saga.
+    """
+    context = _step_context.get()
+    if context is not None:
+        raise ConfigurationError(
+            f"{saga}() was started in {context.name}, which may run again and would start another "
+            f"one: give it an id, {saga}.with_id(sagas.idempotency_key())"
+        )
+
+
+def check_can_send(event: str, key: str | None) -> None:
+    """Raise `ConfigurationError` where an event could be sent twice, or despite an abort."""
+    function = getattr(asyncio_compat.running_loop(), "saga_function", None)
+    if function is not None:
+        raise ConfigurationError(
+            f"{function} sends event {event} itself, and would send it again after a crash: "
+            "send it in a step"
+        )
+    if active_transaction() is not None:
+        raise ConfigurationError(
+            f"event {event} was sent inside a transaction, and would come even if that aborts: "
+            "send it when the transaction has committed"
+        )
+    context = _step_context.get()
+    if context is not None and key is None:
+        raise ConfigurationError(
+            f"event {event} was sent in {context.name}, which may run again and would send it "
+            "twice: give it a key, key=sagas.idempotency_key()"
+        )
+
+
+def barrier(connection: Any) -> BarrierBlock:
+    """Open the barrier of a step with `barrier=`: `async with sagas.barrier(conn) as row:`.
+
+    Use it once, at the start of the function; a synchronous function uses `with`. The block is one
+    local transaction that takes effect exactly once. A repeated attempt leaves the block and the
+    function immediately, with the stored result. If the step returns a value, store it with
+    `row.result(value)`.
+
+    Args:
+        connection: The step's own connection to the barrier's database.
+
+    Returns:
+        A context manager for the block.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+        ConfigurationError: The step has no barrier, or has already opened it.
+    """
+    context = _require_step("barrier")
+    if context.open_barrier is None:
+        raise ConfigurationError(
+            f"{context.name} has no barrier: name the database with @sagas.step(barrier=...)"
+        )
+    if context.has_entered_barrier:
+        raise ConfigurationError(
+            f"{context.name} opens its barrier twice, and a step has one: do its work in one block"
+        )
+    context.has_entered_barrier = True
+    return BarrierBlock(context, context.open_barrier(connection))
+
+
+def _require_step(method: str) -> StepContext:
+    context = _step_context.get()
+    if context is None:
+        raise TransactionError(
+            f"sagas.{method}() belongs to a step, and none runs here: call it in a function with "
+            "@sagas.step, or in its compensation"
+        )
+    return context
+
+
+class BarrierBlock:
+    """The context manager that `sagas.barrier` returns."""
+
+    def __init__(self, context: StepContext, block: Barrier) -> None:
+        self._context = context
+        self._block = block
+        self._effect: BarrierEffect | None = None
+        self._result: bytes | None = None
+
+    def result(self, value: Any) -> None:
+        """Store the step's result atomically with its work. The last call wins.
+
+        Args:
+            value: The value that the step returns.
+
+        Raises:
+            TransactionError: The value does not match the step's annotation, or the call is outside
+                the block.
+            ConfigurationError: The caller is a compensation.
+        """
+        if self._effect is None:
+            raise TransactionError("row.result() belongs inside the block of the barrier")
+        if self._context.result is None:
+            raise ConfigurationError(f"{self._context.name} is a compensation: it has no result")
+        self._result = self._context.result.encode(value)
+        self._effect.result(self._context.coordinator.payloads.encode(self._result))
+
+    async def __aenter__(self) -> BarrierBlock:
+        self._effect = await self._block.__aenter__()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        exit_error = self._check_complete() if error is None else error
+        if exit_error is None and self._context.marker is not None:
+            try:
+                await self._context.marker.protect(self._result)
+            except BaseException as failure:  # rolls the block back, and is raised below
+                exit_error = failure
+        await self._block.__aexit__(type(exit_error) if exit_error else None, exit_error, traceback)
+        self._finish(error, exit_error)
+
+    def __enter__(self) -> BarrierBlock:
+        self._effect = self._block.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        exit_error = self._check_complete() if error is None else error
+        if exit_error is None and self._context.marker is not None:
+            try:
+                self._context.marker.protect_blocking(self._result)
+            except BaseException as failure:  # rolls the block back, and is raised below
+                exit_error = failure
+        self._block.__exit__(type(exit_error) if exit_error else None, exit_error, traceback)
+        self._finish(error, exit_error)
+
+    def _check_complete(self) -> TransactionError | None:
+        """Return the error that must prevent the commit, or None. A retry could not repair it."""
+        try:
+            self._context.check_awaited()
+        except NeverAwaited as error:
+            return error
+        if self._result is not None or self._context.result is None:
+            return None
+        try:
+            self.result(None)
+        except TransactionError:
+            return ConfigurationError(
+                f"{self._context.name} stored no result in its barrier, where a retry would look "
+                "for it: call row.result(value) with its return value"
+            )
+        return None
+
+    def _finish(self, error: BaseException | None, exit_error: BaseException | None) -> None:
+        if exit_error is None:
+            self._context.barrier_result = self._result or NULL_RESULT
+        elif error is None:
+            raise exit_error

@@ -1,0 +1,250 @@
+"""The threads in which synchronous steps and saga functions run.
+
+Steps and saga functions each have their own limit, of the same size. A step waits for a free slot.
+A saga function keeps its thread while it waits, until another function needs it: then the
+longest-waiting one is evicted, and is replayed when it has to continue. A step that waits for
+another saga keeps its thread but frees its slot, which that saga may need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, NoReturn, Protocol, TypeVar
+
+from syncpoint.coordinator.runtime.exhaustion import is_resource_exhaustion
+from syncpoint.coordinator.runtime.log_setup import log_event, retry_level
+
+logger = logging.getLogger("syncpoint.sagas")
+
+INITIAL_STALL_TIMEOUT = 1.0
+"""If no step ends for this long while others queue, they may be deadlocked, so one more starts.
+
+The timeout doubles until a step has ended.
+"""
+MAX_STALL_TIMEOUT = 60.0
+INITIAL_BACKOFF = 0.05
+"""Seconds before retrying after the system refused to create a thread. It doubles."""
+MAX_BACKOFF = 1.0
+
+_T = TypeVar("_T")
+
+
+class Evictable(Protocol):
+    """A saga function that occupies a thread."""
+
+    def evict(self) -> None:
+        """Release the thread."""
+
+
+class SagaThreadPool:
+    """Limits the threads of synchronous steps and saga functions. Used on one event loop."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._functions: dict[Evictable, None] = {}
+        """In least recently used order."""
+        self._slots_in_use = 0
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._stall_timeout = INITIAL_STALL_TIMEOUT
+        self._stall_timer: asyncio.TimerHandle | None = None
+
+    # For saga functions.
+
+    def reserve(self, function: Evictable) -> None:
+        """Reserve a thread for a function about to run, evicting the least recently used."""
+        self._functions.pop(function, None)
+        while len(self._functions) >= self._limit:
+            next(iter(self._functions)).evict()
+        self._functions[function] = None
+
+    def release(self, function: Evictable) -> None:
+        """Release the reservation of a function whose thread has ended."""
+        self._functions.pop(function, None)
+
+    def evict_all(self) -> None:
+        """Evict all waiting functions, because the system cannot create more threads."""
+        for function in list(self._functions):
+            function.evict()
+
+    # For steps.
+
+    async def acquire_thread(self) -> StepThread:
+        """Wait for a slot and return a new thread for one call of a step."""
+        await self._acquire_slot()
+        loop, delay, failures = asyncio.get_running_loop(), INITIAL_BACKOFF, 0
+        try:
+            while True:
+                try:
+                    return StepThread(loop, self._acquire_slot, self._release_slot)
+                except (RuntimeError, MemoryError) as error:
+                    if not is_resource_exhaustion(error):
+                        raise
+                    failures += 1
+                    log_shortage(failures, "a step waits", error)
+                self.evict_all()
+                await asyncio.sleep(delay)
+                delay = min(delay * 2, MAX_BACKOFF)
+        except BaseException:
+            self._release_slot()
+            raise
+
+    async def _acquire_slot(self, *, first: bool = False) -> None:
+        """Take a slot; `first` is for a step that already has a thread, so that it ends soon."""
+        if self._slots_in_use < self._limit and not self._waiters:
+            self._slots_in_use += 1
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        (self._waiters.appendleft if first else self._waiters.append)(waiter)
+        if self._stall_timer is None:
+            self._reset_stall_timer()
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            if waiter.done() and not waiter.cancelled():
+                self._release_slot()
+            raise
+
+    def _release_slot(self) -> None:
+        self._stall_timeout = INITIAL_STALL_TIMEOUT
+        if not self._wake_next():
+            self._slots_in_use -= 1
+        self._reset_stall_timer()
+
+    def _wake_next(self) -> bool:
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return True
+        return False
+
+    def _reset_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+        if self._waiters:
+            loop = asyncio.get_running_loop()
+            self._stall_timer = loop.call_later(self._stall_timeout, self._admit_extra)
+
+    def _admit_extra(self) -> None:
+        self._stall_timeout = min(self._stall_timeout * 2, MAX_STALL_TIMEOUT)
+        self._slots_in_use += self._wake_next()
+        self._reset_stall_timer()
+
+
+class StepThread:
+    """A thread for one call of a step. The constructor raises if the system refuses a thread.
+
+    It starts with a slot. `acquire` takes a slot and `release` frees one, both on `loop`.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        acquire: Callable[..., Awaitable[None]],
+        release: Callable[[], None],
+    ) -> None:
+        self._loop = loop
+        self._acquire = acquire
+        self._release = release
+        self._has_slot = True
+        self._has_ended = False
+        self._waits = 0
+        self._jobs: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        threading.Thread(target=self._run, name="syncpoint step", daemon=True).start()
+
+    async def call(self, function: Callable[[], _T]) -> _T:
+        """Run a synchronous function in the thread and return its result. Call this only once.
+
+        Cancellation ends the wait, but the thread keeps running because it cannot be stopped.
+        """
+        future: asyncio.Future[Callable[[], _T]] = self._loop.create_future()
+        context = copy_context()
+
+        def end(outcome: Callable[[], _T]) -> None:
+            if not future.done():
+                future.set_result(outcome)
+
+        def run() -> None:
+            try:
+                outcome: Callable[[], _T] = partial(_return, context.run(function))
+            except BaseException as error:
+                outcome = partial(_raise, error)
+            self._call_on_loop(end, outcome)
+
+        self._jobs.put(run)
+        return (await future)()
+
+    @asynccontextmanager
+    async def without_slot(self) -> AsyncIterator[None]:
+        """Free the slot while the thread waits in this block, and queue for one afterwards.
+
+        Blocks may overlap, and may run on the event loop of another coordinator.
+        """
+        self._call_on_loop(self._begin_wait)
+        try:
+            yield
+        finally:
+            if not self._loop.is_closed():
+                resumed = asyncio.run_coroutine_threadsafe(self._end_wait(), self._loop)
+                await asyncio.shield(asyncio.wrap_future(resumed))
+
+    def _begin_wait(self) -> None:
+        self._waits += 1
+        self._free_slot()
+
+    async def _end_wait(self) -> None:
+        self._waits -= 1
+        if self._needs_slot():
+            await self._acquire(first=True)
+            if self._needs_slot():
+                self._has_slot = True
+            else:
+                self._release()
+
+    def _needs_slot(self) -> bool:
+        return not (self._has_slot or self._waits or self._has_ended)
+
+    def _free_slot(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
+            self._release()
+
+    def _on_exit(self) -> None:
+        self._has_ended = True
+        self._free_slot()
+
+    def dismiss(self) -> None:
+        """End the thread, after its call if one is running."""
+        self._jobs.put(lambda: None)
+
+    def _run(self) -> None:
+        self._jobs.get()()
+        self._call_on_loop(self._on_exit)
+
+    def _call_on_loop(self, call: Callable[..., None], *args: Any) -> None:
+        with suppress(RuntimeError):  # the loop is closed, so nothing waits for this
+            self._loop.call_soon_threadsafe(call, *args)
+
+
+def log_shortage(failures: int, subject: str, error: BaseException) -> None:
+    """Log a resource shortage, at a level that depends on the number of failures."""
+    reason = str(error) or type(error).__name__
+    message = "%s because this process is short of resources: %s"
+    log_event(logger, retry_level(failures), "short", message, subject, reason, error=reason)
+
+
+def _return(value: _T) -> _T:
+    return value
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error

@@ -1,0 +1,113 @@
+"""Run a step or a compensation as a global transaction.
+
+An operation takes effect at most once, whichever process tries it, because its commit takes a claim
+named after the operation and carries its result. Each *attempt* is a transaction whose id is
+generated first and is recorded in the journal before it may prepare. The next attempt starts only
+after `decide` has established that the previous one can never commit.
+
+If an `attempt` block exits without an exception, the operation has taken effect. Otherwise `decide`
+determines whether it has, in any process and at any later time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.model import Claim, TransactionId
+from syncpoint.coordinator.transaction.idempotency import resolve_attempt
+from syncpoint.coordinator.transaction.propagation import Propagation
+from syncpoint.coordinator.transaction.scope import (
+    BlockingTransactionScope,
+    TransactionOptions,
+    TransactionScope,
+)
+
+POLL_INTERVAL = 0.05
+
+
+class CommittedAttempt(msgspec.Struct, frozen=True):
+    """The attempt whose commit made the operation take effect, with its attached result."""
+
+    transaction: TransactionId
+    result: bytes
+
+
+class TransactionalOperation:
+    """A transactional step or compensation, identified by its claim."""
+
+    def __init__(self, coordinator: Coordinator, claim: Claim) -> None:
+        self._coordinator = coordinator
+        self._claim = claim
+
+    def new_attempt_id(self) -> TransactionId:
+        """Generate the transaction id for an attempt that will start soon.
+
+        Raises:
+            LogUnavailable: The local clock is too far behind.
+            TransactionError: The coordinator is closing.
+        """
+        return self._coordinator.engine().generate_id()
+
+    def attempt(
+        self, transaction: TransactionId, *, timeout: float | None = None
+    ) -> TransactionScope:
+        """Return the transaction block of an attempt; see `Coordinator.transaction`.
+
+        It never joins another transaction, and its commit is always recorded.
+        """
+        return TransactionScope(self._coordinator.engine, self._options(transaction, timeout))
+
+    def attempt_blocking(
+        self, transaction: TransactionId, *, timeout: float | None = None
+    ) -> BlockingTransactionScope:
+        """Return the transaction block of an attempt of a synchronous step, in its thread."""
+        return BlockingTransactionScope(
+            self._coordinator.blocking, self._options(transaction, timeout)
+        )
+
+    def _options(self, transaction: TransactionId, timeout: float | None) -> TransactionOptions:
+        options = self._coordinator.options(timeout, None, Propagation.REQUIRES_NEW)
+        description = f"the step {self._claim.key}"
+        return msgspec.structs.replace(
+            options, claims=(self._claim,), transaction=transaction, description=description
+        )
+
+    async def decide(self, attempt: TransactionId) -> CommittedAttempt | None:
+        """Decide an attempt, wherever it may still run, and return the one that committed, if any.
+
+        This proposes abort and follows the recorded decision, waiting for a last resource if that
+        holds it. None is final: neither this attempt nor an earlier one has committed or ever will.
+
+        Raises:
+            LogUnavailable: Retrying is safe.
+        """
+        log = self._coordinator.engine().log
+        while True:
+            # The attempt's record may have been purged; the claim outlives it.
+            await resolve_attempt(log, attempt)
+            state = await log.read_key(self._claim)
+            if state.holder is None:
+                return None
+            if state.committed:
+                subject = f"the result of step {self._claim.key}"
+                result = self._coordinator.payloads.decode(state.attachment, subject)
+                return CommittedAttempt(state.holder, result)
+            attempt = state.holder
+
+    async def wait_for_branches(self, committed: CommittedAttempt) -> None:
+        """Wait until all branches have committed, so that the next step sees this one's writes.
+
+        The wait ends after the transaction timeout if a database is unreachable. Raises
+        `LogUnavailable`.
+        """
+        engine, clock = self._coordinator.engine(), asyncio.get_running_loop().time
+        deadline = clock() + engine.settings.timeout
+        while clock() < deadline:
+            await engine.flush_completions()
+            record = (await engine.log.read(committed.transaction)).record
+            if record is None or record.finished:
+                return
+            await asyncio.sleep(POLL_INTERVAL)

@@ -1,0 +1,126 @@
+"""The benchmark's cases, their selection by `--only` and `--clients`, and their baselines.
+
+A case whose concurrency limit is not below the client count equals the unbounded one, and is
+skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from syncpoint._bench.kafka.cases import KAFKA_CASES
+from syncpoint._bench.log.processes import PROCESSES
+from syncpoint._bench.sagas.benchmark import SAGA_CASES, SAGAS
+from syncpoint._bench.transfers.baselines import (
+    BestEffortBaseline,
+    LoggedBaseline,
+    SingleDatabaseBaseline,
+    TwoPhaseBaseline,
+)
+from syncpoint._bench.transfers.narayana import NARAYANA
+from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
+from syncpoint._bench.workload import BenchCase
+from syncpoint.coordinator.errors import ConfigurationError
+
+CONCURRENCY_LIMITS = (8, 16, 32)
+DEFAULT_CONCURRENCY = 8
+"""The concurrency limit of cases that are measured with only one."""
+
+UNBOUNDED = "by-hand-unbounded"
+SYNCPOINT = "syncpoint-sqlite"
+
+CASES: dict[str, Callable[[], BenchCase]] = {
+    UNBOUNDED: lambda: TwoPhaseBaseline(None),
+    "by-hand-8": lambda: TwoPhaseBaseline(8),
+    "by-hand-16": lambda: TwoPhaseBaseline(16),
+    "by-hand-32": lambda: TwoPhaseBaseline(32),
+    "logged-by-hand": lambda: LoggedBaseline(DEFAULT_CONCURRENCY),
+    SYNCPOINT: lambda: SyncpointCase(),
+    "syncpoint-sqlite-8": lambda: SyncpointCase(8),
+    "syncpoint-sqlite-16": lambda: SyncpointCase(16),
+    "syncpoint-sqlite-32": lambda: SyncpointCase(32),
+    "best-effort": lambda: BestEffortBaseline(DEFAULT_CONCURRENCY),
+    "one-database": lambda: SingleDatabaseBaseline(DEFAULT_CONCURRENCY),
+}
+
+TRANSFER_CASES = (*CASES, NARAYANA)
+"""All transfer cases, including the one that runs in Java."""
+
+ETCD_NODES = {"etcd-1": 1, "etcd-3": 3}
+"""The number of etcd nodes, by suffix of the case name."""
+POSTGRESQL = "postgresql"
+"""Suffix of the case whose log is on the first database server."""
+
+TRANSFERS, LOG, GROWTH, KAFKA = "transfers", "log", "growth", "kafka"
+PARTS = (TRANSFERS, LOG, PROCESSES, GROWTH, SAGAS, KAFKA)
+
+_LIMIT_BY_CASE = {
+    f"{kind}-{bound}": bound for kind in ("by-hand", SYNCPOINT) for bound in CONCURRENCY_LIMITS
+}
+
+MAX_CLIENTS = 256
+MAX_KAFKA_CLIENTS = 32
+
+
+def parse_clients(text: str) -> list[int]:
+    """Parse a list such as `1,8,32`, dropping duplicates, or raise `ConfigurationError`."""
+    try:
+        numbers = list(dict.fromkeys(int(part) for part in text.split(",")))
+    except ValueError as error:
+        raise ConfigurationError(f"--clients {text}: write numbers, such as 1,8,32") from error
+    if not all(1 <= number <= MAX_CLIENTS for number in numbers):
+        raise ConfigurationError(f"--clients {text}: each is 1 to {MAX_CLIENTS}")
+    return numbers
+
+
+def parse_only(text: str | None, *, shared: bool = False) -> list[str]:
+    """Parse a list of cases and parts such as `by-hand-8,log`, or raise `ConfigurationError`.
+
+    None selects all parts or, with a `shared` log, the cases that it is compared with.
+    """
+    if text is None:
+        comparison = [
+            UNBOUNDED,
+            *(f"by-hand-{bound}" for bound in CONCURRENCY_LIMITS),
+            SYNCPOINT,
+            LOG,
+            PROCESSES,
+        ]
+        return comparison if shared else list(PARTS)
+    names = list(dict.fromkeys(part.strip() for part in text.split(",")))
+    known = {*TRANSFER_CASES, *PARTS, *SAGA_CASES, *KAFKA_CASES}
+    for name in names:
+        if name not in known:
+            raise ConfigurationError(
+                f"--only {text}: there is no case {name!r}; the parts are {', '.join(PARTS)}, the "
+                f"cases of transfers {', '.join(TRANSFER_CASES)}, those of sagas "
+                f"{', '.join(SAGA_CASES)}, those of kafka {', '.join(KAFKA_CASES)}"
+            )
+    return names
+
+
+def select_transfer_cases(clients: int, only: Collection[str]) -> list[str]:
+    """Return the transfer cases to run with `clients` clients, in the order of `TRANSFER_CASES`.
+
+    A selected baseline whose limit would have no effect is replaced by the unbounded one.
+    """
+    named = set(TRANSFER_CASES) if TRANSFERS in only else set(only)
+    selected = {
+        name for name in named.intersection(TRANSFER_CASES) if _LIMIT_BY_CASE.get(name, 0) < clients
+    }
+    if any(name.startswith("by-hand") for name in named - selected):
+        selected.add(UNBOUNDED)
+    return [name for name in TRANSFER_CASES if name in selected]
+
+
+def select_kafka_cases(clients: int, only: Collection[str]) -> list[str]:
+    """Return the Kafka cases to run with `clients` clients; none above `MAX_KAFKA_CLIENTS`."""
+    if clients > MAX_KAFKA_CLIENTS:
+        return []
+    return [name for name in KAFKA_CASES if name in only or KAFKA in only]
+
+
+def baseline_candidates(clients: int) -> Sequence[str]:
+    """Return the hand-written cases whose fastest is the baseline for `clients` clients."""
+    bounded = [f"by-hand-{bound}" for bound in CONCURRENCY_LIMITS if bound < clients]
+    return bounded if len(bounded) == len(CONCURRENCY_LIMITS) else [*bounded, UNBOUNDED]

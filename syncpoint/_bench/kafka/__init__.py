@@ -1,0 +1,1 @@
+"""Benchmarks of transfers from a database to a Kafka topic."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the decision log: alone, shared by processes, and after long use."""

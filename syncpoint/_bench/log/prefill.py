@@ -1,0 +1,86 @@
+"""Quickly fill a log with finished transactions, as if it had long been in use.
+
+The rows are encoded by the log's own codec and equal those that `propose` and `finish` write; a
+test compares them byte by byte. They are one to two hours old: all have expired under the default
+retention, and none under a retention of one day.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Generator
+from itertools import pairwise
+from pathlib import Path
+
+import apsw
+
+from syncpoint._bench.log.records import CommitFactory
+from syncpoint.coordinator.log.base import Proposal
+from syncpoint.coordinator.log.codec import pack_transaction
+from syncpoint.coordinator.log.rows import encode_proposal
+from syncpoint.coordinator.log.sqlite import SQLiteLog
+from syncpoint.coordinator.model import LogId, TransactionId, id_floor
+
+CHUNKS = 20
+
+_OLDEST_MS = 2 * 3_600_000
+_SPREAD_MS = 3_600_000
+
+
+def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
+    """Create a log with `finished` transactions in `CHUNKS` steps, yielding the count so far.
+
+    The file must not be opened elsewhere until the last step is done.
+    """
+    log = asyncio.run(_create_log(path))
+    oldest_ms = int(time.time() * 1000) - _OLDEST_MS
+    commits = CommitFactory(log)
+    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    try:
+        # Everything is fsynced at the end, when the last connection closes.
+        connection.pragma("synchronous", "OFF")
+        connection.execute(
+            "UPDATE log SET created_ms = ?, horizon = ?",
+            (oldest_ms, pack_transaction(id_floor(oldest_ms))),
+        )
+        edges = [finished * index // CHUNKS for index in range(CHUNKS + 1)]
+        for begin, end in pairwise(edges):
+            with connection:
+                connection.executemany(
+                    "INSERT INTO record (id, decision, unmarked, answer, unfinished) "
+                    "VALUES (?, ?, x'', NULL, 0)",
+                    (
+                        _build_row(
+                            commits,
+                            log,
+                            create_transaction_id(
+                                oldest_ms + _SPREAD_MS * number // finished, number
+                            ),
+                        )
+                        for number in range(begin, end)
+                    ),
+                )
+            yield end
+    finally:
+        connection.close()
+
+
+async def _create_log(path: Path) -> LogId:
+    log = SQLiteLog(path)
+    try:
+        return (await log.open()).id
+    finally:
+        await log.close()
+
+
+def create_transaction_id(unix_ms: int, number: int) -> TransactionId:
+    """Return an id with the given timestamp, made unique by `number`."""
+    return TransactionId(f"{id_floor(unix_ms)[:-12]}{number:012x}")
+
+
+def _build_row(
+    commits: CommitFactory, log: LogId, transaction: TransactionId
+) -> tuple[bytes, bytes]:
+    new = encode_proposal(Proposal(transaction, commits.create_decision(transaction)), log)
+    return new.id, new.decision

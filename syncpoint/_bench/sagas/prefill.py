@@ -1,0 +1,46 @@
+"""Fill a log with finished sagas whose rows are as large as the benchmark's."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import apsw
+
+from syncpoint._bench.log.prefill import create_transaction_id
+from syncpoint.coordinator.log.codec import pack_transaction
+from syncpoint.coordinator.log.sqlite import SQLiteLog
+
+ENTRIES = 4
+BODY, ENTRY = bytes(100), bytes(250)
+_AGE_MS = 3_600_000
+
+
+async def prefill_sagas(path: Path, finished: int) -> None:
+    """Create a log with `finished` sagas of undecodable filler. The file must not be open."""
+    log = SQLiteLog(path)
+    await log.open()
+    await log.close()
+    ended_ms = int(time.time() * 1000) - _AGE_MS
+    runs = [pack_transaction(create_transaction_id(ended_ms, number)) for number in range(finished)]
+    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    try:
+        connection.pragma("synchronous", "OFF")
+        with connection:
+            connection.executemany(
+                "INSERT INTO saga VALUES (?, ?, 'buy', ?, NULL, ?)",
+                ((run, run.hex(), BODY, ended_ms) for run in runs),
+            )
+            connection.executemany("INSERT INTO entry VALUES (?, ?, ?)", _generate_entries(runs))
+    finally:
+        connection.close()
+    with path.open("rb") as file:
+        os.fsync(file.fileno())  # otherwise writeback would disturb the measurements
+
+
+def _generate_entries(runs: list[bytes]) -> Iterator[tuple[bytes, int, bytes]]:
+    for run in runs:
+        for number in range(ENTRIES):
+            yield run, number, ENTRY

@@ -1,0 +1,117 @@
+"""Medians, spreads and ratios over the rounds of a benchmark.
+
+A ratio is the median of the per-round ratios. The cases of one round run close together in time, so
+changes in the machine's load cancel out.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from syncpoint._bench.workload import Measurement
+
+Rounds = Sequence[Measurement]
+
+
+class BenchResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Summary of one case at one client count. The fields appear in `--json`."""
+
+    case: str
+    clients: int
+    per_second: float
+    p50_ms: float
+    p99_ms: float
+    rounds: int
+    per_second_lowest: float
+    per_second_highest: float
+    cpu_ms: float
+    servers_cpu_ms: float | None = None
+    log_writes: float | None = None
+    lazy_writes: float | None = None
+    fsyncs: float | None = None
+    memory_mb: float | None = None
+    baseline: str | None = None
+    """The case that the next three fields are relative to."""
+    ratio_to_baseline: float | None = None
+    p50_to_baseline: float | None = None
+    memory_more_mb: float | None = None
+    ratio_to_unbounded: float | None = None
+    ratio_to_narayana: float | None = None
+    ratio_to_journal: float | None = None
+    """For sagas: throughput relative to the hand-written journal."""
+    records: int | None = None
+    """Records in the topics after all rounds: one per transfer, including warm-ups."""
+    late_records: int | None = None
+    """Records that arrived after the last transfer of their round had finished."""
+
+
+def summarise(case: str, clients: int, rounds: Rounds) -> BenchResult:
+    """Return the medians and the spread of the rounds, without ratios."""
+    rates = [measurement.per_second for measurement in rounds]
+    return BenchResult(
+        case=case,
+        clients=clients,
+        per_second=round(statistics.median(rates), 1),
+        p50_ms=round(statistics.median(measurement.p50_ms for measurement in rounds), 3),
+        p99_ms=round(statistics.median(measurement.p99_ms for measurement in rounds), 3),
+        rounds=len(rounds),
+        per_second_lowest=round(min(rates), 1),
+        per_second_highest=round(max(rates), 1),
+        cpu_ms=round(statistics.median(measurement.cpu_ms for measurement in rounds), 4),
+        servers_cpu_ms=_median([measurement.servers_cpu_ms for measurement in rounds]),
+        log_writes=_median([measurement.log_writes for measurement in rounds]),
+        lazy_writes=_median([measurement.lazy_writes for measurement in rounds]),
+        fsyncs=_median([measurement.fsyncs for measurement in rounds]),
+    )
+
+
+def find_fastest(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
+    """Return the measured case with the highest median throughput, or None."""
+    candidates = [name for name in names if measured.get(name)]
+    return max(
+        candidates,
+        key=lambda name: statistics.median(m.per_second for m in measured[name]),
+        default=None,
+    )
+
+
+def throughput_ratio(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the median of the per-round throughput ratios."""
+    return _median_ratio(
+        [measurement.per_second for measurement in measured],
+        [measurement.per_second for measurement in baseline],
+    )
+
+
+def p50_ratio(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the median of the per-round p50 ratios."""
+    return _median_ratio(
+        [measurement.p50_ms for measurement in measured],
+        [measurement.p50_ms for measurement in baseline],
+    )
+
+
+def median_memory(rounds: Rounds) -> float | None:
+    """Return the median peak memory in MB. It is meaningful only for child processes."""
+    return _median([measurement.memory_mb for measurement in rounds], digits=1)
+
+
+def extra_memory(measured: Rounds, baseline: Rounds) -> float | None:
+    """Return the difference between the median peak memories, in MB."""
+    measured_mb, baseline_mb = median_memory(measured), median_memory(baseline)
+    return (
+        None if measured_mb is None or baseline_mb is None else round(measured_mb - baseline_mb, 1)
+    )
+
+
+def _median_ratio(measured: Sequence[float], baseline: Sequence[float]) -> float | None:
+    # After an interruption, one case may have one round more than the other.
+    return _median([a / b for a, b in zip(measured, baseline, strict=False)], digits=3)
+
+
+def _median(values: Sequence[float | None], digits: int = 4) -> float | None:
+    known = [value for value in values if value is not None]
+    return round(statistics.median(known), digits) if known else None

@@ -1,0 +1,264 @@
+"""The benchmark's workload: transfers between two tables, in which no two clients share a row.
+
+A client's sequence of accounts is determined by its number. A measurement lasts until its last
+transfer has finished, and counts only if the final balances are correct.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+import statistics
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Protocol
+
+import msgspec
+import psycopg
+from msgspec.structs import replace
+
+from syncpoint._bench.usage import LogUsage, resident_peak_mb, servers_cpu_seconds
+from syncpoint.coordinator.errors import TransactionError
+
+ACCOUNTS = 4096
+BALANCE = 1000
+MAX_WARM_UP_SECONDS = 2.0
+"""Limit of the warm-up, which otherwise lasts as long as the measurement.
+
+Throughput rises for about this long, because the server starts a process for each new connection.
+"""
+
+UPDATE_BALANCE = "UPDATE account SET balance = balance + %s WHERE id = %s"
+
+Call = Callable[[], Awaitable[object]]
+
+
+class BenchDatabases(msgspec.Struct, frozen=True):
+    """The URL of each benchmark database, and the main process id of each server."""
+
+    urls: tuple[str, ...]
+    processes: tuple[int, ...] = ()
+
+
+class BenchCase(Protocol):
+    """One implementation of the transfer. It is opened and closed on one event loop."""
+
+    changes: tuple[int, ...] = (-1, 1)
+    """The change of each database's total per transfer. Surplus entries are ignored."""
+
+    async def open(self, urls: Sequence[str], clients: int) -> None:
+        """Open all the connections that `clients` clients will need."""
+
+    async def transfer(self, source: int, target: int) -> None:
+        """Move one unit from account `source` to account `target`."""
+
+    async def settle(self) -> None:
+        """Wait for deferred work after the last transfer."""
+        return
+
+    def log_usage(self) -> LogUsage | None:
+        """Return the usage of the decision log so far, or None if it is not counted."""
+        return None
+
+    async def close(self) -> None:
+        """Release all resources."""
+
+
+class Measurement(msgspec.Struct, frozen=True):
+    """Result of one case at one client count in one round.
+
+    CPU times, writes and fsyncs are per transaction, or per decision in the log benchmark.
+    """
+
+    per_second: float
+    p50_ms: float
+    p99_ms: float
+    cpu_ms: float
+    servers_cpu_ms: float | None = None
+    log_writes: float | None = None
+    """Write transactions that callers waited for; see `LogUsage.decision_writes`."""
+    lazy_writes: float | None = None
+    fsyncs: float | None = None
+    memory_mb: float | None = None
+    """Peak resident memory of the process."""
+
+
+def measure(
+    case: BenchCase, databases: BenchDatabases, clients: int, seconds: float
+) -> Measurement:
+    """Reset the tables, warm up, and measure transfers for `seconds`.
+
+    Raises:
+        TransactionError: A transfer failed, money was lost, or a branch was left in doubt.
+    """
+    reset_databases(databases)
+    measurement, transfers = asyncio.run(measure_share(case, databases, clients, seconds))
+    verify_balances(databases, transfers, case.changes)
+    return measurement
+
+
+async def measure_share(
+    case: BenchCase,
+    databases: BenchDatabases,
+    clients: int,
+    seconds: float,
+    *,
+    process: int = 0,
+    processes: int = 1,
+) -> tuple[Measurement, int]:
+    """Run one process's clients; return their measurement and their number of transfers.
+
+    Processes use disjoint accounts. The caller resets and verifies the tables.
+    """
+    transfers = 0
+
+    def create_call(number: int) -> Call:
+        accounts = _generate_accounts(process * clients + number, processes * clients)
+
+        async def call() -> None:
+            nonlocal transfers
+            await case.transfer(next(accounts), next(accounts))
+            transfers += 1
+
+        return call
+
+    await case.open(databases.urls, clients)
+    try:
+        measurement = await warm_and_measure(
+            create_call, clients, seconds, case.log_usage, databases.processes
+        )
+        await case.settle()
+    finally:
+        await case.close()
+    return measurement, transfers
+
+
+async def warm_and_measure(
+    create_call: Callable[[int], Call],
+    clients: int,
+    seconds: float,
+    log_usage: Callable[[], LogUsage | None],
+    processes: Sequence[int] = (),
+) -> Measurement:
+    """Warm up, then measure for `seconds` while each client makes calls back to back."""
+    await _run_load(create_call, clients, min(seconds, MAX_WARM_UP_SECONDS))
+    gc.collect()
+    gc.freeze()  # objects imported for other cases must not slow down this one
+    usage_before, servers, cpu = log_usage(), servers_cpu_seconds(processes), time.process_time()
+    try:
+        elapsed, latencies = await _run_load(create_call, clients, seconds)
+    finally:
+        gc.unfreeze()
+    cpu = time.process_time() - cpu
+    servers_after, usage_after = servers_cpu_seconds(processes), log_usage()
+    count = len(latencies)
+    used = None if usage_before is None or usage_after is None else usage_after.since(usage_before)
+    return replace(
+        build_measurement(latencies, elapsed, cpu, (servers, servers_after)),
+        log_writes=None if used is None else used.decision_writes / count,
+        lazy_writes=None if used is None else (used.writes - used.decision_writes) / count,
+        fsyncs=None if used is None else used.fsyncs / count,
+        memory_mb=resident_peak_mb(),
+    )
+
+
+def build_measurement(
+    latencies: Sequence[float],
+    elapsed: float,
+    cpu: float,
+    servers: tuple[float | None, float | None],
+) -> Measurement:
+    """Build a measurement from times in seconds. `servers` is their CPU time before and after."""
+    ordered, count = sorted(latencies), len(latencies)
+    before, after = servers
+    return Measurement(
+        per_second=count / elapsed,
+        p50_ms=statistics.median(ordered) * 1000,
+        p99_ms=ordered[min(count * 99 // 100, count - 1)] * 1000,
+        cpu_ms=cpu / count * 1000,
+        servers_cpu_ms=None if before is None or after is None else (after - before) / count * 1000,
+    )
+
+
+async def _run_load(
+    create_call: Callable[[int], Call], clients: int, seconds: float
+) -> tuple[float, list[float]]:
+    """Run the clients; return the elapsed time and every call's latency, in seconds."""
+    loop = asyncio.get_running_loop()
+    latencies: list[float] = []
+    started = loop.time()
+    deadline = started + seconds
+
+    async def client(number: int) -> None:
+        call = create_call(number)
+        now = loop.time()
+        while True:  # make at least one call, even after the deadline
+            await call()
+            latencies.append(loop.time() - now)
+            now = loop.time()
+            if now >= deadline:
+                return
+
+    tasks = [loop.create_task(client(number)) for number in range(clients)]
+    try:
+        # Not a TaskGroup: a client that fails after Ctrl-C must not mask the interrupt.
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+        elapsed = loop.time() - started
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for error in (task.exception() for task in ended):
+        if error is not None:
+            raise TransactionError(
+                f"a client failed, so there is no result: {type(error).__name__}: {error}"
+            ) from error
+    return elapsed, latencies
+
+
+def _generate_accounts(client: int, clients: int) -> Iterator[int]:
+    """Yield random accounts from those reserved for this client."""
+    rng = random.Random(client)
+    own = range(1 + client, ACCOUNTS + 1, clients)
+    while True:
+        yield rng.choice(own)
+
+
+def reset_databases(databases: BenchDatabases) -> None:
+    """Recreate the tables, then vacuum and checkpoint so that the servers are idle."""
+    for url in databases.urls:
+        _reset_database(url)
+
+
+def _reset_database(url: str) -> None:
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("DROP TABLE IF EXISTS account")
+        connection.execute("CREATE TABLE account (id integer PRIMARY KEY, balance bigint NOT NULL)")
+        connection.execute(
+            "INSERT INTO account SELECT id, %s FROM generate_series(1, %s) AS id",
+            (BALANCE, ACCOUNTS),
+        )
+        connection.execute("VACUUM ANALYZE account")
+        connection.execute("CHECKPOINT")
+
+
+def verify_balances(databases: BenchDatabases, transfers: int, changes: Sequence[int]) -> None:
+    """Raise `TransactionError` if the totals do not match `transfers`, or a branch is in doubt."""
+    urls = databases.urls
+    totals: list[int] = []
+    in_doubt = 0
+    for url in urls:
+        with psycopg.connect(url) as connection:
+            row = connection.execute(
+                "SELECT sum(balance), (SELECT count(*) FROM pg_prepared_xacts) FROM account"
+            ).fetchone()
+            assert row is not None
+            totals.append(int(row[0]))
+            in_doubt += int(row[1])
+    expected = [ACCOUNTS * BALANCE + change * transfers for change in changes][: len(urls)]
+    if totals != expected or in_doubt:
+        raise TransactionError(
+            f"after {transfers} transfers the databases hold {totals} instead of {expected}, and "
+            f"{in_doubt} branches are in doubt: the results are invalid"
+        )
