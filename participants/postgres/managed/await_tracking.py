@@ -31,13 +31,13 @@ def track_methods(cls: type, names: Iterable[str], tracker_path: str) -> dict[st
 def _track_method(method: Callable[..., Any], tracker_path: str) -> Callable[..., Any]:
     # Every statement passes through here, so keep the number of calls minimal.
     if inspect.iscoroutinefunction(method):
-        get_call_tracker = attrgetter(f"{tracker_path}.call")
+        get_call_tracker = attrgetter(f"{tracker_path}.track")
 
         def ask(self: Any, *args: Any, **options: Any) -> Any:
             return get_call_tracker(self)(method(self, *args, **options))
 
     else:
-        get_other_tracker = attrgetter(f"{tracker_path}.other")
+        get_other_tracker = attrgetter(f"{tracker_path}.track_other")
 
         def ask(self: Any, *args: Any, **options: Any) -> Any:
             block = method(self, *args, **options)
