@@ -144,7 +144,7 @@ class Broker:
         await self.pause()
         return answer
 
-    async def ask_coordinator(self, name: str, request: KafkaRequest, seconds: float = 0) -> Any:
+    async def request_coordinator(self, name: str, request: KafkaRequest, seconds: float = 0) -> Any:
         assert (request.codec.key, request.codec.version) == (26, 5)
         what = _END.unpack_from(request.content, request.content[0])
         await self.pause()
@@ -160,7 +160,7 @@ class Broker:
         await self.pause(1.0)
         self.end(name, *what)
 
-    async def ask_every_broker(self, make_request: Any) -> list[Any]:
+    async def request_all_brokers(self, make_request: Any) -> list[Any]:
         await self.pause()
         states = [(name, each.producer.producer_id, each.state) for name, each in self.ids.items()]
         found = [each for each in states if each[2] == "Ongoing"]
@@ -172,7 +172,7 @@ class Broker:
     def leader(self, topic: str, partition: int) -> int:
         return 1
 
-    def forget(self, name: str) -> None:
+    def evict_coordinator(self, name: str) -> None:
         """Nothing is remembered."""
 
 
