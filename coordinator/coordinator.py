@@ -159,7 +159,7 @@ class Coordinator:
         await self.open()
         return self
 
-    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+    async def __aexit__(self, exc_type: object, error: object, traceback: object) -> None:
         await self.close()
 
     async def open(self, *, sweep: bool = True, tolerate_unreachable: bool = False) -> None:

@@ -49,7 +49,7 @@ def find_binaries(major: int | None = None) -> Path:
                 f"PostgreSQL {version} is not available: {error}. Let this machine reach "
                 f"{conda.CHANNEL} once, or set {variable} to the bin directory of an installation"
             ) from error
-        print_progress(f"using the PostgreSQL of {packaged}, since {error}")
+        print_progress(f"using the PostgreSQL of {packaged}; {error}")
         return packaged
 
 

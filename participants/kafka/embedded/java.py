@@ -108,7 +108,7 @@ def find_java() -> JavaRuntime:
         raise ConfigurationError(
             f"Apache Kafka needs Java {MIN_JAVA_RELEASE} or newer, and {summary}: install "
             "one and let "
-            f"JAVA_HOME or PATH name it, since {error}"
+            f"JAVA_HOME or PATH name it; {error}"
         ) from error
     return JavaRuntime(program, DEFAULT_JAVA_RELEASE, _read_version(program))
 
